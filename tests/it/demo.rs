@@ -94,6 +94,20 @@ fn an_interrupt_leaves_no_process_behind() {
 /// The demo's machines have the default TTL of 3 s.
 mod timed {
     #[test]
+    fn kept_cluster_starts_again_with_its_servers() {
+        let site = leaseward_tests::site::Site::new();
+        std::fs::write(site.path("own.toml"), "command = ['sleep', '600']").expect("written");
+        let session = |flags: &str, command: &str| {
+            site.works(&format!(
+                "leaseward dev --keep kept --nodes 2 {flags} >out & trap 'kill $!; wait' EXIT
+                until grep -q Ctrl-C out; do kill -0 $!; sleep 0.1; done; rm out; leaseward --context dev {command}"
+            ))
+        };
+        session("", "server apply -f own.toml");
+        session("", "wait server/own=running");
+    }
+
+    #[test]
     fn dev_starts_with_any_accepted_number_of_nodes() {
         let site = leaseward_tests::site::Site::new();
         for (flags, expected) in [

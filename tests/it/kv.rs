@@ -132,6 +132,8 @@ async fn the_cli_keeps_bytes_exact_in_pipes_and_escapes_them_for_people() {
     assert_eq!(site.works(&format!("leaseward kv rm {key} --if-revision 2 -o field=.revision")), "3");
     site.fails(&format!("leaseward kv rm {key}"), "LW0404");
     site.fails("leaseward kv get ''", "LW0101");
+    assert_eq!(site.works("leaseward kv set a 1; leaseward kv list -o name; leaseward kv del a"), "a");
+    site.fails("leaseward lock a", "leaseward run --lease");
     site.fails("leaseward kv put a -f /dev/zero", "LW0110");
 
     site.works("leaseward kv quota 1MiB; head -c 900000 /dev/zero >large; leaseward kv put a -f large");

@@ -6,6 +6,7 @@ use std::time::Duration;
 use leaseward_node::fence;
 use leaseward_state::server::FenceLevel;
 use leaseward_test_support::left_out;
+use leaseward_tests::site::Site;
 use leaseward_tests::stamps::{Stamps, boot_ns};
 use leaseward_tests::{Lab, Plan, eventually, signal};
 use rustix::process::Signal;
@@ -151,6 +152,59 @@ async fn restart_runs_the_command_again_after_an_exit_or_a_loss_until_a_signal(b
     assert_eq!(run.code().await, 143);
     assert!(tokens().is_sorted_by(|earlier, later| earlier < later));
     assert_eq!(Run::start(&lab, &["--restart"], &["/nonexistent"]).code().await, 127);
+}
+
+/// Logs each signal, and takes a moment to finish.
+const PROGRAM: &str = "trap 'echo INT >>steps; is_over=1' INT; trap 'echo TERM >>steps; is_over=1' TERM
+: >up; until [ \"$is_over\" ]; do sleep 0.05; done; sleep 0.5 && echo done >>steps";
+
+async fn site_with_wrapped_program() -> Site {
+    let mut site = Site::new();
+    site.init("").await;
+    std::fs::write(site.path("program"), PROGRAM).expect("written");
+    std::fs::write(site.path("nightly"), "sh program; echo next >>steps").expect("written");
+    site
+}
+
+#[tokio::test]
+async fn wrapped_program_finishes_after_a_revocation_a_signal_or_its_wrappers_exit() {
+    let site = site_with_wrapped_program().await;
+    let (run, is_up) = ("leaseward run --ttl 1m --lease", "until test -e up; do sleep 0.05; done");
+    let result = "wait $! || echo $? >>steps; cat steps; rm steps up";
+    let revoked = site.works(&format!("{run} a -- sh nightly & {is_up}; leaseward lease revoke a >&2; {result}"));
+    assert_eq!(revoked, "TERM\ndone\n75");
+    assert_eq!(site.works(&format!("{run} b -- sh nightly & {is_up}; kill $!; {result}")), "TERM\ndone\n143");
+    let left_behind = site.works(&format!("{run} c -- sh -c 'sh program & {is_up}' 2>said & {result}"));
+    assert_eq!(left_behind, "TERM\ndone");
+    site.works("grep 'killed . background process' said");
+}
+
+#[tokio::test]
+async fn ctrl_c_gives_one_signal() {
+    let site = site_with_wrapped_program().await;
+    if site.run("script -qc true /dev/null").is_err() {
+        return left_out!("a terminal needs `script`");
+    }
+    for command in ["sh program", "sh nightly"] {
+        let keys = r"until test -e up; do sleep 0.05; done; printf '\3'; until test -e over; do sleep 0.05; done";
+        let terminal = format!("script -qc 'exec leaseward run --ttl 1m --lease a -- {command}' /dev/null");
+        site.works(&format!("({keys}) | (env --default-signal {terminal} || true; : >over)"));
+        assert_eq!(site.works("cat steps; rm steps up over"), "INT\ndone", "{command}");
+    }
+}
+
+#[tokio::test]
+async fn holders_and_waiters_name_their_host() {
+    let site = site_with_wrapped_program().await;
+    let place = format!(" on {} (pid ", site.works("uname -n"));
+    site.works("leaseward lease acquire taken --ttl 5m");
+    site.fails("leaseward run --lease taken -- true", &format!("taken is held by cli{place}"));
+    site.fails("leaseward lease acquire taken", &format!("cli{place}"));
+    let shown = site.works(
+        "leaseward run --ttl 1m --lease job -- sh -c '
+            leaseward lease ls job; leaseward explain lease/job; leaseward lease history job; leaseward events --for lease/job'",
+    );
+    assert!(shown.matches(&format!("leaseward{place}")).count() >= 4, "{shown}");
 }
 
 mod timed {

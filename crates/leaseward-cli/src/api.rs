@@ -15,8 +15,7 @@ mod same_cluster;
 pub(crate) mod target;
 mod token;
 
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -56,7 +55,10 @@ impl Key {
 /// A client of the API.
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
-    http: Link,
+    /// The link to each address that was used. Clones share them.
+    links: Arc<Mutex<BTreeMap<String, Link>>>,
+    /// The last change that the cluster has accepted from this client or a clone.
+    last_change: Arc<Mutex<Option<String>>>,
     same_cluster_check: Arc<OnceCell<Result<(), Diagnostic>>>,
     /// The addresses whose last response came from a Leaseward node that accepts plaintext. Clones share them.
     plaintext_nodes: Arc<Mutex<BTreeSet<String>>>,
@@ -88,9 +90,9 @@ impl Api {
 
     /// Returns a client of the cluster that `target` means.
     pub(crate) fn new(target: &Target) -> Self {
-        let http = Link::tcp(target.ca.clone().map(|(_, trusted)| trusted));
         Self {
-            http,
+            links: Arc::default(),
+            last_change: Arc::default(),
             same_cluster_check: Arc::default(),
             plaintext_nodes: Arc::default(),
             target: target.clone(),
@@ -317,8 +319,16 @@ impl Api {
                     last = not_leaseward_error(address);
                     continue;
                 }
-                _ => {
-                    last = Diagnostic::new(Code::Unavailable, format!("no response from the node at {address}"));
+                Some(Err(Failure::Unreachable(cause))) => {
+                    last = connection_error("cannot connect to a node", address, &cause);
+                    continue;
+                }
+                Some(Err(Failure::Broken(cause))) => {
+                    last = connection_error("no response from the node", address, &cause);
+                    continue;
+                }
+                None => {
+                    last = connection_error("no response from the node", address, "timed out");
                     continue;
                 }
             };
@@ -358,10 +368,13 @@ impl Api {
 
     /// Returns the link for an address, and the host to put in requests.
     fn link_to<'a>(&self, address: &'a str) -> (Link, &'a str) {
-        match address.strip_prefix("unix:") {
-            Some(socket) => (Link::unix(Path::new(socket)), "localhost"),
-            None => (self.http.clone(), address),
-        }
+        let socket = address.strip_prefix("unix:");
+        let mut links = self.links.lock().expect("lock is not poisoned");
+        let link = links.entry(address.to_owned()).or_insert_with(|| match socket {
+            Some(socket) => Link::unix(Path::new(socket)),
+            None => Link::tcp(self.target.ca.clone().map(|(_, trusted)| trusted)),
+        });
+        (link.clone(), if socket.is_some() { "localhost" } else { address })
     }
 
     /// Returns the nodes of the cluster.
@@ -393,6 +406,12 @@ fn next_page(page: &mut Value) -> Option<String> {
 
 fn items(page: &mut Value) -> Option<&mut Vec<Value>> {
     page.get_mut("items")?.as_array_mut()
+}
+
+fn connection_error(what: &str, address: &str, cause: &str) -> Diagnostic {
+    Diagnostic::new(Code::Unavailable, format!("{what} at {address}: {cause}"))
+        .hint("leaseward context ls      list the configured clusters")
+        .hint("--addr host:port          connect to a specific node")
 }
 
 fn not_leaseward_error(address: &str) -> Diagnostic {

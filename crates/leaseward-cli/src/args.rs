@@ -251,7 +251,10 @@ pub(crate) enum Command {
     /// if Leaseward itself failed.
     ///
     /// The command inherits the environment and open descriptors. Without root it runs in a user namespace, where sudo
-    /// and other set-user-ID programs gain no privileges: use `sudo leaseward run` instead.
+    /// and other set-user-ID programs gain no privileges: use `sudo leaseward run` instead. Root's files seem to belong to
+    /// `nobody` there, so ssh refuses those in /etc/ssh/ssh_config.d: use `ssh -F FILE`.
+    ///
+    /// This host must reach the nodes' peer ports (7421 by default) as well as their API.
     #[command(after_help = "Examples:\n  \
             leaseward run --lease batch/nightly -- ./nightly.sh\n  \
             leaseward run --lease x --ttl 10s --wait 5m -- sleep 1")]
@@ -440,6 +443,7 @@ pub(crate) struct EventsArguments {
 pub(crate) enum NodeCommand {
     /// List nodes.
     #[command(after_help = "Examples:\n  leaseward node ls\n  leaseward node ls -o wide")]
+    #[command(alias = "list")]
     Ls,
     /// Show one node.
     #[command(after_help = "Examples:\n  leaseward node get n1\n  leaseward node get n1 -o field=.role")]
@@ -475,6 +479,7 @@ pub(crate) enum NodeCommand {
     },
     /// Remove a node from the cluster.
     #[command(after_help = "Examples:\n  leaseward node rm n3 --dry-run\n  leaseward node rm n3")]
+    #[command(aliases = ["del", "delete", "remove"])]
     Rm {
         /// ID or name of the node.
         node: String,
@@ -527,6 +532,7 @@ pub(crate) enum NodeCommand {
 pub(crate) enum ContextCommand {
     /// List contexts.
     #[command(after_help = "Examples:\n  leaseward context ls\n  leaseward context ls -o json")]
+    #[command(alias = "list")]
     Ls,
     /// Show the connection settings in effect, without contacting the cluster or reading the token.
     ///
@@ -558,6 +564,7 @@ pub(crate) enum ContextCommand {
     },
     /// Delete a context.
     #[command(after_help = "Examples:\n  leaseward context rm prod\n  leaseward context rm dev")]
+    #[command(aliases = ["del", "delete", "remove"])]
     Rm {
         /// Name of the context.
         name: String,

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use clap::Command;
+use clap::error::{ContextKind, ContextValue};
 
 /// The headings of the top-level help, each with its commands.
 const GROUPS: [(&str, &str); 7] = [
@@ -35,6 +36,17 @@ pub(crate) fn arrange(command: Command) -> Command {
         arg.hide_short_help(is_hidden)
     };
     command.help_template(template).mut_args(shorten)
+}
+
+/// Points from the lock commands of etcd and Consul to ours, whose name is too different for clap to find.
+pub(crate) fn suggest(mut error: clap::Error) -> clap::Error {
+    let is_lock = |word: &ContextValue| ["lock", "elect"].contains(&word.to_string().as_str());
+    if error.get(ContextKind::InvalidSubcommand).is_some_and(is_lock) {
+        error.remove(ContextKind::SuggestedSubcommand);
+        let tip = "to run a command under a lock: leaseward run --lease NAME -- COMMAND";
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ fn start() -> ExitCode {
     runtime.shutdown_background();
 
     let has_failed = outcome.is_err();
-    let code = outcome.unwrap_or_else(|diagnostic| {
+    let code = outcome.map_err(Diagnostic::for_command).unwrap_or_else(|diagnostic| {
         if diagnostic.code.is_empty() {
             if !diagnostic.message().is_empty() {
                 note!("{}", diagnostic.message());
@@ -127,7 +127,7 @@ fn start() -> ExitCode {
 fn arguments() -> Arguments {
     let matches =
         output::style::for_help(help::arrange(Arguments::command())).try_get_matches().unwrap_or_else(|error| {
-            let error = output::escape::usage_error(output::password::hide(error));
+            let error = output::escape::usage_error(output::password::hide(help::suggest(error)));
             // `exit` ignores a failure to print the help.
             let has_failed = error.print().is_err_and(|error| error.kind() != std::io::ErrorKind::BrokenPipe);
             std::process::exit(error.exit_code().max(has_failed.into()))

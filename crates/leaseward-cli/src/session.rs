@@ -54,8 +54,12 @@ pub(crate) struct Session {
 /// Returns the name of the user who runs the command.
 pub(crate) fn current_user() -> String {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME")).unwrap_or_else(|_| "root".into());
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    format!("{user}@{host}")
+    format!("{user}@{}", current_host())
+}
+
+/// Returns the name of the host on which the command runs.
+pub(crate) fn current_host() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Returns whether an error is transient, so that a retry may succeed soon.

@@ -357,12 +357,31 @@ impl Client {
         request: &RpcRequest,
         time_limit: Duration,
     ) -> Result<(RpcResponse, usize), CallError> {
+        self.send_if_responsive(&self.responsive_connection(time_limit).await?, request, time_limit).await
+    }
+
+    /// The first half of [`Client::request_if_responsive`]. After its errors, the request is certainly not sent.
+    async fn responsive_connection(&self, time_limit: Duration) -> Result<Connection, CallError> {
+        self.connection_within(if self.owner().is_some() { time_limit } else { ATTEMPT.min(time_limit) }).await
+    }
+
+    async fn connection_within(&self, time_limit: Duration) -> Result<Connection, CallError> {
+        let connection = self.within(time_limit, self.connection()).await;
+        connection.unwrap_or_else(|| Err(self.owner().unwrap_or(self).shared.dialer.cannot_connect(&self.addresses())))
+    }
+
+    /// The second half of [`Client::request_if_responsive`].
+    async fn send_if_responsive(
+        &self,
+        connection: &Connection,
+        request: &RpcRequest,
+        time_limit: Duration,
+    ) -> Result<(RpcResponse, usize), CallError> {
         // On a shared connection, renewals detect a silent node. Pings from thousands of agents would swamp a slow one.
-        if self.owner().is_some() {
-            let connection = self.within(time_limit, self.connection()).await.ok_or(CallError::Silent)??;
-            return self.request_on(&connection, request, time_limit).await;
+        match self.owner() {
+            Some(_) => self.request_on(connection, request, time_limit).await,
+            None => self.send_while_responsive(connection, request, time_limit, time_limit, |_| true).await,
         }
-        self.request_while_responsive(request, time_limit, time_limit, |_| true).await
     }
 
     /// As [`Client::request_if_responsive`], but gives up when `should_continue` returns false. It is called at
@@ -372,10 +391,20 @@ impl Client {
         request: &RpcRequest,
         time_limit: Duration,
         check_interval: Duration,
+        should_continue: impl FnMut(u64) -> bool,
+    ) -> Result<(RpcResponse, usize), CallError> {
+        let connection = self.connection_within(ATTEMPT.min(time_limit)).await?;
+        self.send_while_responsive(&connection, request, time_limit, check_interval, should_continue).await
+    }
+
+    async fn send_while_responsive(
+        &self,
+        connection: &Connection,
+        request: &RpcRequest,
+        time_limit: Duration,
+        check_interval: Duration,
         mut should_continue: impl FnMut(u64) -> bool,
     ) -> Result<(RpcResponse, usize), CallError> {
-        let connection = self.within(ATTEMPT.min(time_limit), self.connection()).await.ok_or(CallError::Silent)??;
-
         let turn = self.turn();
         let abandoned = async {
             loop {
@@ -409,36 +438,53 @@ impl Client {
     /// no leader, or are quarantined or removed.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] or [`Error::Unknown`] on timeout; [`Error::Failed`] if a node rejects the request.
+    /// [`Error::Unknown`] if the request changes the cluster and may have been applied. Otherwise
+    /// [`Error::Unavailable`] on timeout, or [`Error::Failed`] if a node rejects the request.
     pub async fn ask(&self, request: &RpcRequest, time_limit: Duration) -> Result<RpcResponse> {
         let deadline = Instant::now() + time_limit.min(crate::limits::TIMEOUT_MAX);
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let attempt = async {
-                let connection = self.connection().await?;
-                let time_limit = left.min(ATTEMPT.max(time_limit / 4)) + connection.path().allowance();
-                self.request_on(&connection, request, time_limit).await
-            };
-            let response =
-                until_allowed(deadline, || self.allowance(), attempt).await.unwrap_or(Err(CallError::Timeout));
+        let is_change = matches!(request, RpcRequest::Propose(_) | RpcRequest::Members(_) | RpcRequest::Join { .. });
+        let mut maybe_applied = false;
 
-            let error = match response {
-                Ok((RpcResponse::Failed { code, why }, turn)) if is_node_specific(&code) => {
-                    // This node may be partitioned, quarantined or removed, so try another one.
-                    self.rotate(turn).await;
-                    node_error(code, why)
+        let error = loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let error = match self.connection_within(left).await {
+                Ok(connection) => {
+                    let time_limit = left.min(ATTEMPT.max(time_limit / 4)) + connection.path().allowance();
+                    let attempt = self.request_on(&connection, request, time_limit);
+                    match until_allowed(deadline, || self.allowance(), attempt).await.unwrap_or(Err(CallError::Timeout))
+                    {
+                        Ok((RpcResponse::Failed { code, why }, turn)) if is_node_specific(&code) => {
+                            // This node may be partitioned, quarantined or removed, so try another one.
+                            self.rotate(turn).await;
+                            node_error(code, why)
+                        }
+                        // The leader that had the request may be gone, and its successor can repeat the change.
+                        Ok((RpcResponse::Failed { code, .. }, _)) if is_change && code == Code::OutcomeUnknown => {
+                            maybe_applied = true;
+                            Error::Unknown
+                        }
+                        // Other refusals say nothing about the earlier attempt.
+                        Ok((RpcResponse::Failed { code, .. }, _)) if maybe_applied && code != Code::NotFound => {
+                            Error::Unknown
+                        }
+                        Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
+                        Ok((response, _)) => return Ok(response),
+                        Err(error) => {
+                            maybe_applied |= is_change;
+                            Error::Unavailable(format!("{}: {error}", connection.address()))
+                        }
+                    }
                 }
-                Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
-                Ok((response, _)) => return Ok(response),
-                Err(error @ CallError::Refused { .. }) => return Err(error.into()),
+                Err(error @ CallError::Refused { .. }) => break error.into(),
                 Err(error) => error.into(),
             };
 
             if Instant::now() + RETRY_PAUSE >= deadline {
-                return Err(error);
+                break error;
             }
             sleep(RETRY_PAUSE).await;
-        }
+        };
+        Err(if maybe_applied { Error::Unknown } else { error })
     }
 
     /// Commits a command and returns its reply. Retries for up to [`WRITE_WITHIN`]; the command is applied at most once
@@ -477,7 +523,9 @@ impl Client {
 
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.request_if_responsive(&request, left).await {
+            let connection = self.responsive_connection(left).await;
+            let is_sent = connection.is_ok();
+            match async { self.send_if_responsive(&connection?, &request, left).await }.await {
                 Ok((RpcResponse::Proposed(outcome), turn)) => match Outcome::into(outcome) {
                     Ok(committed) => return refused_or(committed),
                     Err(NotCommitted::Unknown) => {
@@ -487,6 +535,7 @@ impl Client {
                     }
                     Err(NotCommitted::NoLeader) => {
                         self.rotate(turn).await;
+                        not_applied = NotCommitted::NoLeader.into();
                     }
                     Err(error @ NotCommitted::Overloaded(_)) if !maybe_applied => return Err(error.into()),
                     Err(NotCommitted::Overloaded(_)) => {}
@@ -495,12 +544,14 @@ impl Client {
                     self.rotate(turn).await;
                     not_applied = node_error(code, why);
                 }
+                Ok((RpcResponse::Failed { .. }, _)) if maybe_applied => return Err(Error::Unknown),
                 Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
                 Ok((other, _)) => return Err(negotiate::unexpected(&other)),
                 Err(CallError::Refused { code, why }) if !maybe_applied => return Err(Error::Failed { code, why }),
                 Err(CallError::Refused { code, .. }) if code == Code::ShutDown => return Err(Error::Unknown),
                 // A refused connection says nothing about the earlier attempt.
                 Err(CallError::Refused { .. }) => {}
+                Err(CallError::Broken(why)) if !is_sent => not_applied = Error::Unavailable(why),
                 Err(CallError::Broken(_) | CallError::Timeout | CallError::Silent) => maybe_applied = true,
             }
 

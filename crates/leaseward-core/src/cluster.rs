@@ -22,6 +22,7 @@ use leaseward_state::{LeaseName, TimerName};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::limits::OWNER_BYTES_MAX;
 use crate::timer::{TimerRequest, Workers};
 use crate::{Holder, HolderWatch, Kv, Singleton, SingletonHandle};
 
@@ -239,5 +240,8 @@ fn program() -> String {
 
 /// Returns this program's default owner name, as `lease ls` shows it.
 fn program_name() -> String {
-    format!("{} (pid {})", program(), std::process::id())
+    let program = program();
+    let place = format!(" on {} (pid {})", rustix::system::uname().nodename().to_string_lossy(), std::process::id());
+    // A long name of the program must not displace the host.
+    format!("{}{place}", &program[..program.floor_char_boundary(OWNER_BYTES_MAX.saturating_sub(place.len()))])
 }

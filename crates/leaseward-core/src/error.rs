@@ -93,7 +93,7 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Unavailable(_) | Self::Unknown | Self::NotGranted => true,
-            Self::Failed { code, .. } => is_temporary_rejection(code),
+            Self::Failed { code, .. } => is_temporary_rejection(code) || *code == Code::OutcomeUnknown,
             _ => false,
         }
     }

@@ -425,3 +425,6 @@ pub(crate) const TAKEOVER_REPORTED_FOR: Duration = Duration::from_secs(86_400);
 /// How long an adopted server without a health check keeps its status before it is reported as starting.
 #[cfg(feature = "server")]
 pub(crate) const ADOPTED_READY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How much of its owner's name a lease shows.
+pub(crate) const OWNER_BYTES_MAX: usize = 96;

@@ -181,7 +181,7 @@ impl Api {
             self.read_linearizable().await?;
         }
 
-        let opens_session = command.opens_session();
+        let (opens_session, is_note) = (command.opens_session(), matches!(command, Command::Note(_)));
         let command = self.replica.authorized(command, write.credential(), || self.principal(write));
         let request =
             Request { key: write.key(step, self.local_state().feature_level()), named: write.is_named(), command };
@@ -197,7 +197,12 @@ impl Api {
         };
         match reply {
             Reply::Refused(refusal) => Err(self.refusal_fault(unwrap_atomic(&refusal, wrapped))),
-            reply => Ok((committed.revision, reply)),
+            reply => {
+                if !is_note {
+                    write.change_slot.record();
+                }
+                Ok((committed.revision, reply))
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 //! Invariant: an unknown parameter or value is rejected, never ignored.
 
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use axum::body::Bytes;
@@ -293,6 +294,20 @@ impl<S: Send + Sync> FromRequestParts<S> for Freshness {
     }
 }
 
+/// Records that a request has changed the cluster, so that a later error of it does not claim otherwise.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ChangeSlot(Arc<AtomicBool>);
+
+impl ChangeSlot {
+    pub(crate) fn record(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_changed(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// The preconditions, idempotency key and caller of a write.
 #[derive(Debug, Clone)]
 pub(crate) struct Write {
@@ -309,6 +324,7 @@ pub(crate) struct Write {
     /// The caller, if access control applies.
     pub(crate) caller: Option<Caller>,
     pub(crate) source: Source,
+    pub(crate) change_slot: ChangeSlot,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Write {
@@ -348,6 +364,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Write {
             dry_run,
             caller,
             source: Source::from_extensions(&parts.extensions),
+            change_slot: parts.extensions.get::<ChangeSlot>().cloned().unwrap_or_default(),
         })
     }
 }
@@ -383,11 +400,6 @@ impl Write {
     /// Refuses all preconditions, on a route that cannot check them.
     pub(crate) fn without_condition(&self) -> Result<(), Fault> {
         self.without_version()?;
-        self.without_fence()
-    }
-
-    /// Refuses a fence, on a route that cannot check it.
-    pub(crate) fn without_fence(&self) -> Result<(), Fault> {
         match self.fence {
             None => Ok(()),
             Some(_) => Err(problem::of(Code::Unsupported, "this route does not support Leaseward-Fence").into()),

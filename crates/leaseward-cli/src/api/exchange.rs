@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use super::leaderless::{is_cut_off, lacks_leader};
 use super::link::{Failure, Link};
 use super::replication::replicates;
-use super::{Api, not_leaseward_error, problem};
+use super::{Api, connection_error, not_leaseward_error, problem};
 use crate::output::diagnostic::Diagnostic;
 
 /// Completes a request. Called once for each node that is tried.
@@ -59,7 +59,7 @@ impl Api {
         let deadline = Instant::now() + self.target.timeout;
         let mut waiting = (first..first + count).map(|index| index % count);
         let mut in_flight = FuturesUnordered::new();
-        let mut unsettled = Vec::new();
+        let (mut unsettled, mut unreachable) = (Vec::new(), Vec::new());
         let mut last = Diagnostic::new(Code::Unavailable, "no API address is configured");
         // One node's refusal is more informative than the others' timeouts.
         let mut declined = None;
@@ -118,7 +118,10 @@ impl Api {
                                 local_after = local_after.min(Instant::now() + others_timeout);
                                 last
                             }
-                            Outcome::Unreachable(error) => error,
+                            Outcome::Unreachable(error) => {
+                                unreachable.push(error.message().to_owned());
+                                error
+                            }
                             Outcome::NotSent => last,
                             Outcome::NoResponse(error) => {
                                 unsettled.push(self.target.api[index].as_str());
@@ -143,7 +146,9 @@ impl Api {
         if !changes || unsettled.is_empty() {
             // A missing token does not explain a timeout.
             let declined = declined.filter(|error| unsettled.is_empty() || !self.socket_may_serve(error));
-            return Err(declined.filter(|_| last.code == Code::Unavailable).unwrap_or(last));
+            let error = declined.filter(|_| last.code == Code::Unavailable).unwrap_or(last);
+            unreachable.retain(|other| other != error.message());
+            return Err(if error.code == Code::Unavailable { error.more_causes(unreachable) } else { error });
         }
 
         // A node may have applied the change without responding, so this is not a definite failure.
@@ -160,13 +165,11 @@ impl Api {
             return Outcome::NotSent;
         }
 
-        let unavailable = |message: &str| {
-            Diagnostic::new(Code::Unavailable, format!("{message} at {address}"))
-                .hint("leaseward context ls      list the configured clusters")
-                .hint("--addr host:port          connect to a specific node")
-        };
+        let unreachable =
+            |cause: &str| Outcome::Unreachable(connection_error("cannot connect to a node", address, cause));
+        let no_response = |what: &str, cause: &str| Outcome::NoResponse(connection_error(what, address, cause));
         let (client, Ok(request)) = fill(http.request(method.clone(), host, path)).build_split() else {
-            return Outcome::Unreachable(unavailable("cannot connect to a node"));
+            return unreachable("the address is not valid");
         };
         let (sent, request) = (body_bytes(&request), reqwest::RequestBuilder::from_parts(client, request));
 
@@ -181,16 +184,25 @@ impl Api {
                 false => sleep_until(deadline).await,
             }
         };
+        let mut is_released = false;
+        let send = async {
+            self.check_token_receiver(address).await?;
+            is_released = true;
+            self.send_to(address, request).await
+        };
         let mut response = tokio::select! {
             biased;
-            response = self.send_to(address, request) => match response {
+            response = send => match response {
                 Ok(response) => response,
-                Err(Failure::Unreachable) => return Outcome::Unreachable(unavailable("cannot connect to a node")),
+                Err(Failure::Unreachable(cause)) => return unreachable(&cause),
                 Err(Failure::Unverified(error)) => return Outcome::Declined(error.into()),
                 Err(Failure::Foreign) => return Outcome::Unreachable(not_leaseward_error(address)),
-                Err(Failure::Broken) => return Outcome::NoResponse(unavailable("no response from the node")),
+                Err(Failure::Broken(cause)) => return no_response("no response from the node", &cause),
             },
-            () = timed_out => return Outcome::NoResponse(unavailable("timed out waiting for the node")),
+            () = timed_out => return match is_released && http.has_connected() {
+                true => no_response("timed out waiting for the node", "it has not responded"),
+                false => unreachable("timed out"),
+            },
         };
 
         let status = response.status();
@@ -233,7 +245,7 @@ impl Api {
 }
 
 /// Returns whether a request can change the cluster. A blob has no effect until a version refers to it.
-fn changes(method: &Method, path: &str) -> bool {
+pub(super) fn changes(method: &Method, path: &str) -> bool {
     *method != Method::GET && !path.starts_with("/v1/blobs") && !path.contains("dry_run=true")
 }
 
@@ -451,6 +463,19 @@ mod tests {
         let change = async |api: Api| api.call::<Value>(Method::PUT, "/change", Some(&json!({}))).await;
         change(client(&[&full, &healthy])).await.expect("the other node accepts it");
         assert_eq!(change(client(&[&full])).await.expect_err("no node accepts it").code, "LW0605");
+    }
+
+    #[tokio::test]
+    async fn command_that_has_made_a_change_does_not_end_with_a_code_that_denies_it() {
+        let (mut api, (healthy, _)) = (client(&[&refusing("LW0501").await]), alive(Duration::ZERO).await);
+        let fail = async |api: &Api| api.get_bytes("/read").await.expect_err("it is refused").for_command();
+        assert_eq!(fail(&api).await.code, "LW0501");
+
+        let refusing = std::mem::replace(&mut api.target.api, vec![healthy]);
+        api.call::<Value>(Method::PUT, "/change", Some(&json!({}))).await.expect("it is accepted");
+        api.target.api = refusing;
+        let error = fail(&api).await;
+        assert!(error.code == "LW0502" && error.to_string().contains("was applied: PUT /change"), "{error}");
     }
 
     fn client(addresses: &[&String]) -> Api {

@@ -20,13 +20,7 @@ impl Api {
     pub(super) async fn send_to(&self, address: &str, request: RequestBuilder) -> Result<Response, Failure> {
         let link = self.link_to(address).0;
         let Some(token) = &self.target.token else { return link.execute(request.build()).await };
-        let is_verified = self.plaintext_nodes.lock().expect("lock is not poisoned").contains(address);
-        if !is_verified
-            && !link.is_encrypted()
-            && !self.target.written_as_http.iter().any(|verified| verified == address)
-        {
-            self.check_plaintext_node(address).await?;
-        }
+        self.check_token_receiver(address).await?;
         let response = link.execute(request.bearer_auth(token).build()).await;
         // After a failure, another server may have taken the address.
         let is_same = response
@@ -41,6 +35,20 @@ impl Api {
         response
     }
 
+    /// Succeeds if requests may go to this address: there is no token, or the server may see it.
+    pub(super) async fn check_token_receiver(&self, address: &str) -> Result<(), Failure> {
+        let verified = || self.plaintext_nodes.lock().expect("lock is not poisoned");
+        let needs_check = self.target.token.is_some()
+            && !verified().contains(address)
+            && !self.link_to(address).0.is_encrypted()
+            && !self.target.written_as_http.iter().any(|written| written == address);
+        if needs_check {
+            self.check_plaintext_node(address).await?;
+            verified().insert(address.to_owned());
+        }
+        Ok(())
+    }
+
     /// Returns whether a refusal is only for the lack of a token, which the target's UNIX socket does not need.
     pub(super) fn socket_may_serve(&self, refusal: &Diagnostic) -> bool {
         refusal.code == Code::Unauthenticated
@@ -52,14 +60,19 @@ impl Api {
         let (link, host) = self.link_to(address);
         // A reverse proxy may pass on only the API's own paths.
         for path in ["/livez", "/v1/"] {
-            let request = link.request(Method::GET, host, path).build().map_err(|_| Failure::Unreachable)?;
+            let request =
+                link.request(Method::GET, host, path).build().map_err(|error| Failure::unreachable(&error))?;
             let url = request.url().clone();
-            let response = link.execute(Ok(request)).await.map_err(|_| Failure::Unreachable)?;
+            let response = link.execute(Ok(request)).await.map_err(|failure| match failure {
+                // This was not the user's request.
+                Failure::Broken(cause) => Failure::Unreachable(cause),
+                other => other,
+            })?;
             if *response.url() != url || !response.headers().contains_key(NODE_HEADER) {
                 continue;
             }
             let status = response.status();
-            let body = response.bytes().await.map_err(|_| Failure::Unreachable)?;
+            let body = response.bytes().await.map_err(|error| Failure::unreachable(&error))?;
             if problem(status, &body).code != Code::TlsRequired {
                 return Ok(());
             }

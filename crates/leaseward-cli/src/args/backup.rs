@@ -26,6 +26,7 @@ pub(crate) enum BackupCommand {
     ///
     /// It needs no leader. The `[backup]` section of each node's settings has the schedule.
     #[command(after_help = "Examples:\n  leaseward backup ls\n  leaseward backup ls -o field=.path")]
+    #[command(alias = "list")]
     Ls,
     /// Write the cluster's state and config content to a backup file.
     ///

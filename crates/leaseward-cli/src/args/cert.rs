@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 pub(crate) enum CertCommand {
     /// List the machines' certificates.
     #[command(after_help = "Examples:\n  leaseward cert ls\n  leaseward cert ls -o wide")]
+    #[command(alias = "list")]
     Ls,
     /// Print the CA certificate that clients need.
     #[command(after_help = "Examples:\n  leaseward cert ca\n  leaseward cert ca --to ca.pem")]

@@ -9,6 +9,7 @@ use clap::Subcommand;
 pub(crate) enum LeaseCommand {
     /// List leases.
     #[command(after_help = "Examples:\n  leaseward lease ls\n  leaseward lease ls batch/ -w")]
+    #[command(alias = "list")]
     Ls {
         /// List only leases whose names start with this prefix.
         prefix: Option<String>,
@@ -54,7 +55,7 @@ pub(crate) enum LeaseCommand {
     Acquire {
         /// Name of the lease.
         name: String,
-        /// Holder name to record on the lease. Default: "cli (pid N)".
+        /// Holder name to record on the lease. Default: "cli on HOST (pid N)".
         #[arg(long)]
         holder: Option<String>,
         /// Time to live of the session.

@@ -12,6 +12,7 @@ use super::local::CheckInputs;
 pub(crate) enum MachineCommand {
     /// List machines.
     #[command(after_help = "Examples:\n  leaseward machine ls\n  leaseward machine ls -o wide")]
+    #[command(alias = "list")]
     Ls,
     /// Show one machine.
     #[command(after_help = "Examples:\n  leaseward machine get m1\n  leaseward machine get m1 -o field=.servers")]
@@ -102,6 +103,7 @@ pub(crate) enum MachineCommand {
     },
     /// Remove a disconnected machine from the cluster.
     #[command(after_help = "Examples:\n  leaseward machine rm m3 --dry-run\n  leaseward machine rm m3")]
+    #[command(aliases = ["del", "delete", "remove"])]
     Rm {
         /// Name of the machine.
         name: String,

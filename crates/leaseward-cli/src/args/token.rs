@@ -19,6 +19,7 @@ pub(crate) enum TokenCommand {
     ///
     /// The cluster does not store token secrets, so they cannot be shown.
     #[command(after_help = "Examples:\n  leaseward token ls\n  leaseward token ls -o json")]
+    #[command(alias = "list")]
     Ls {
         /// List join tokens instead.
         #[arg(long)]

@@ -16,7 +16,7 @@ use crate::api::route::Route;
 use crate::args::LeaseCommand;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Column, column, field, note, wide};
-use crate::session::Session;
+use crate::session::{Session, current_host};
 
 fn columns() -> Vec<Column> {
     vec![
@@ -77,7 +77,7 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
                 .await
         }
         LeaseCommand::Acquire { name, holder, ttl, wait } => {
-            let holder = holder.unwrap_or_else(|| format!("cli (pid {})", std::process::id()));
+            let holder = holder.unwrap_or_else(|| format!("cli on {} (pid {})", current_host(), std::process::id()));
             let wait: Option<Duration> =
                 wait.map(|wait| wait.parse()).transpose().map_err(|error| bad("--wait", error))?;
             let ttl = Some(ttl.parse().map_err(|error| bad("--ttl", error))?);

@@ -37,6 +37,11 @@ const NOT_ACQUIRED: u8 = 76;
 /// How long it may take to leave the queue.
 const DEQUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long an error waits for the name of the lease's holder.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
+
+const PEER_PORT_HINT: &str = "leaseward status      check the quorum; `run` also needs the nodes' peer ports (7421)";
+
 /// Delay before `--restart` requests the lease again during an outage.
 const OUTAGE_RETRY: Duration = Duration::from_millis(250);
 
@@ -49,8 +54,9 @@ const NOT_EXECUTABLE: u8 = 126;
 /// The command does not exist. Shells use the same code.
 const NOT_FOUND: u8 = 127;
 
-/// How long the command may take to stop after this process has received a signal.
-const SIGNAL_GRACE: Duration = Duration::from_secs(30);
+/// How long before the lease's deadline a grace period ends. Without a namespace, only a kill before the deadline proves
+/// that the command is dead.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the command's exit code, or a Leaseward exit code such as [`LOST`].
 pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<ExitCode, Diagnostic> {
@@ -67,7 +73,8 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
         ));
     }
 
-    let request = Cluster::with_client(client)
+    let cluster = Cluster::with_client(client);
+    let request = cluster
         .lease(name.as_str())
         .map_err(|error| internal_error(error.into()))?
         .ttl(arguments.ttl)
@@ -78,7 +85,7 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
     let mut signals = Signals::listen();
     let mut backoff = RestartBackoff::default();
     loop {
-        let lease = match acquire(request.clone(), &arguments, &mut signals).await? {
+        let lease = match acquire(&cluster, request.clone(), &arguments, &mut signals).await? {
             Acquired::Lease(lease) => lease,
             Acquired::Interrupted(signal) => return Ok(code(Exit::Signal(signal)).into()),
         };
@@ -108,6 +115,7 @@ enum Acquired {
 }
 
 async fn acquire(
+    cluster: &Cluster,
     request: LeaseRequest,
     arguments: &RunArguments,
     signals: &mut Signals,
@@ -143,7 +151,11 @@ async fn acquire(
 
     match acquired {
         Ok(lease) => Ok(Acquired::Lease(lease)),
-        Err(Error::NotGranted) => Err(not_acquired(&arguments.lease, wait)),
+        Err(Error::NotGranted) => {
+            let holder = timeout(HOLDER_TIMEOUT, cluster.holder(&arguments.lease)).await.ok().and_then(Result::ok);
+            Err(not_acquired(&arguments.lease, wait, holder.flatten().map(|holder| holder.owner)))
+        }
+        Err(error @ Error::Unavailable(_)) => Err(internal_error(Diagnostic::from(error).hint(PEER_PORT_HINT))),
         Err(error) => Err(internal_error(error.into())),
     }
 }
@@ -158,7 +170,8 @@ async fn run_term(
 ) -> Result<(u8, bool), Diagnostic> {
     progress!("leaseward: acquired {}, token {}", lease.name(), lease.token());
     let order = guard_order(&lease, command);
-    let guarded = match spawn_guarded(order, unfenced).await {
+    let (deadline, grace_ms) = (order.deadline, u64::try_from(budget.as_millis()).unwrap_or(u64::MAX));
+    let guarded = match spawn_guarded(order, unfenced, grace_ms).await {
         Ok(guarded) => guarded,
         Err(SpawnError { error, exec, .. }) => {
             lease.release().await.ok();
@@ -171,7 +184,7 @@ async fn run_term(
         }
     };
 
-    let outcome = guard(&lease, &guarded, budget, signals).await;
+    let outcome = guard(&lease, &guarded, deadline, budget, signals).await;
     match outcome {
         Outcome::Ended(certificate) => {
             lease.release().await.ok();
@@ -239,7 +252,13 @@ enum Outcome {
 }
 
 /// Passes each acknowledged renewal on to the shim, until the command ends or the lease is lost.
-async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut Signals) -> Outcome {
+async fn guard(
+    lease: &Lease,
+    guarded: &Guarded,
+    mut deadline: BootInstant,
+    budget: Duration,
+    signals: &mut Signals,
+) -> Outcome {
     let mut session_status = lease.standing();
     let ended = guarded.wait();
     tokio::pin!(ended);
@@ -259,8 +278,10 @@ async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut
                 };
             }
             lost = lease.lost() => {
-                note!("leaseward: {lost}: sending SIGTERM to the command, then SIGKILL within {budget:?}");
-                guarded.stop(budget.mul_f64(0.8)).await.ok();
+                let left = deadline.saturating_since(BootInstant::now());
+                let grace = budget.min(left.saturating_sub(DEADLINE_MARGIN.min(budget / 5)));
+                note!("leaseward: {lost}: sending SIGTERM to the command, then SIGKILL within {budget:?} (--grace)");
+                guarded.stop(grace).await.ok();
                 (&mut ended).await.ok();
                 return Outcome::Lost(lost.to_string());
             }
@@ -273,8 +294,9 @@ async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut
                 if session_status.remaining().is_zero() {
                     continue;
                 }
-                match guarded.extend(BootInstant::after(|| session_status.remaining())).await {
-                    Ok(()) => not_extended = false,
+                let renewed = BootInstant::after(|| session_status.remaining());
+                match guarded.extend(renewed).await {
+                    Ok(()) => (deadline, not_extended) = (renewed, false),
                     // One failure is normal: the command may have just ended.
                     Err(error) if std::mem::replace(&mut not_extended, true) => {
                         note!("leaseward: cannot extend the command's deadline: {error}");
@@ -282,7 +304,8 @@ async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut
                     Err(_) => {}
                 }
             }
-            _ = signals.next() => { guarded.stop(SIGNAL_GRACE).await.ok(); }
+            // The lease is still renewed, and the signal's sender has a timeout of its own.
+            _ = signals.next() => { guarded.stop(Duration::MAX).await.ok(); }
         }
     }
 }
@@ -310,10 +333,11 @@ fn code(exit: Exit) -> u8 {
 }
 
 /// Returns the error for a lease that was not granted within `wait`.
-fn not_acquired(name: &str, wait: Duration) -> Diagnostic {
-    let message = match wait.is_zero() {
-        true => format!("{name} is held by another client"),
-        false => format!("timed out after {wait:?} waiting for lease {name}"),
+fn not_acquired(name: &str, wait: Duration, holder: Option<String>) -> Diagnostic {
+    let message = match (wait.is_zero(), holder) {
+        (true, holder) => format!("{name} is held by {}", holder.as_deref().unwrap_or("another client")),
+        (false, None) => format!("timed out after {wait:?} waiting for lease {name}"),
+        (false, Some(holder)) => format!("timed out after {wait:?} waiting for lease {name}, which {holder} holds"),
     };
     Diagnostic::new(Code::LeaseHeld, message)
         .hint(format!("leaseward lease get {name}      show the holder"))
@@ -327,7 +351,7 @@ mod tests {
 
     #[test]
     fn only_an_expired_wait_is_reported_as_a_timeout() {
-        assert_eq!(not_acquired("x", Duration::from_secs(5)).message(), "timed out after 5s waiting for lease x");
-        assert_eq!(not_acquired("x", Duration::ZERO).message(), "x is held by another client");
+        assert_eq!(not_acquired("x", Duration::from_secs(5), None).message(), "timed out after 5s waiting for lease x");
+        assert_eq!(not_acquired("x", Duration::ZERO, None).message(), "x is held by another client");
     }
 }

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand, ValueEnum};
 pub(crate) enum ConfigCommand {
     /// List config sets.
     #[command(after_help = "Examples:\n  leaseward config ls\n  leaseward config ls -o wide")]
+    #[command(alias = "list")]
     Ls,
     /// List the files of a config set, or print one file.
     #[command(after_help = "Examples:\n  leaseward config get app\n  leaseward config get app limits.toml --version 1")]
@@ -265,6 +266,7 @@ pub(crate) enum ConfigCommand {
     ///
     /// Its files stay on the members until another set uses the same directory.
     #[command(after_help = "Examples:\n  leaseward config rm app\n  leaseward config rm app --dry-run")]
+    #[command(aliases = ["del", "delete", "remove"])]
     Rm {
         /// Name of the config set.
         set: String,

@@ -157,7 +157,7 @@ impl Member<'_> {
             sleep(POLL_INTERVAL).await;
         }
         let message =
-            format!("timed out waiting for {} to compare {}; nothing was changed", self.machine, dir.display());
+            format!("timed out waiting for {} to compare {}; nothing was taken over", self.machine, dir.display());
         Err(Diagnostic::new(Code::TimedOut, message)
             .cause(self.status().await?.why.unwrap_or_else(|| "the member has not rejected a version".into()))
             .hint(format!("run the command on {}, with the set's directory there", self.machine)))

@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 pub(crate) enum KvCommand {
     /// List keys, without their values.
     #[command(after_help = "Examples:\n  leaseward kv ls\n  leaseward kv ls /app/ -o wide")]
+    #[command(alias = "list")]
     Ls {
         /// List only keys that start with this prefix.
         prefix: Option<OsString>,
@@ -28,6 +29,7 @@ pub(crate) enum KvCommand {
     #[command(
         after_help = "Examples:\n  leaseward kv put /app/mode blue\n  leaseward kv put /app/report -f report.toml --if-revision 0"
     )]
+    #[command(alias = "set")]
     Put {
         /// The key.
         key: OsString,
@@ -43,6 +45,7 @@ pub(crate) enum KvCommand {
     },
     /// Delete a key, or all keys with a prefix.
     #[command(after_help = "Examples:\n  leaseward kv rm /app/mode\n  leaseward kv rm /app/ --prefix --yes")]
+    #[command(aliases = ["del", "delete", "remove"])]
     Rm {
         /// The key, or the prefix.
         key: OsString,

@@ -9,6 +9,7 @@ use clap::Subcommand;
 pub(crate) enum NotifyCommand {
     /// List receivers and their backlogs.
     #[command(after_help = "Examples:\n  leaseward notify ls\n  leaseward notify ls -o wide")]
+    #[command(alias = "list")]
     Ls,
     /// Show a receiver. With -o toml, print its spec with the secrets.
     #[command(after_help = "Examples:\n  leaseward notify get alerts\n  leaseward notify get alerts -o toml")]
@@ -37,6 +38,7 @@ pub(crate) enum NotifyCommand {
     },
     /// Delete a receiver and its backlog.
     #[command(after_help = "Examples:\n  leaseward notify rm alerts\n  leaseward notify rm alerts --dry-run")]
+    #[command(aliases = ["del", "delete", "remove"])]
     Rm {
         /// Name of the receiver.
         name: String,

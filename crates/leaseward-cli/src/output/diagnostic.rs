@@ -19,6 +19,8 @@ pub(crate) struct Diagnostic {
     pub(crate) message: String,
     causes: Vec<String>,
     hints: Vec<String>,
+    /// An earlier request of the command that has changed the cluster.
+    earlier_change: Option<Box<str>>,
     exit: u8,
 }
 
@@ -31,7 +33,16 @@ impl Diagnostic {
             message = rest;
         }
         let exit = exit_code(&code);
-        Self { code, reason: None, retry_after_ms: None, message, causes: Vec::new(), hints: Vec::new(), exit }
+        Self {
+            code,
+            reason: None,
+            retry_after_ms: None,
+            message,
+            causes: Vec::new(),
+            hints: Vec::new(),
+            earlier_change: None,
+            exit,
+        }
     }
 
     /// Rewrites the main message, keeping the code, cause and hints.
@@ -50,6 +61,32 @@ impl Diagnostic {
     pub(crate) fn cause_lines(mut self, lines: Vec<String>) -> Self {
         self.causes = lines;
         self
+    }
+
+    /// Adds lines to the cause.
+    pub(crate) fn more_causes(mut self, lines: Vec<String>) -> Self {
+        self.causes.extend(lines);
+        self
+    }
+
+    /// Records the request, if any, with which the command had changed the cluster before this error.
+    pub(crate) fn after_change(mut self, request: Option<String>) -> Self {
+        self.earlier_change = request.map(Into::into);
+        self
+    }
+
+    /// Returns the error of a whole command that ends with this one. The codes of an unavailable cluster promise that
+    /// nothing was changed, which holds for the last request only.
+    pub(crate) fn for_command(self) -> Self {
+        let promises_no_change = matches!(Code::parse(&self.code), Some(Code::Unavailable | Code::Overloaded));
+        let Some(request) = self.earlier_change.as_ref().filter(|_| promises_no_change) else { return self };
+        let cause = format!("an earlier request of this command was applied: {request}");
+        Self::new(
+            Code::OutcomeUnknown,
+            format!("the command was interrupted after it had made a change: {}", self.message),
+        )
+        .cause_lines([vec![cause], self.causes].concat())
+        .hint("leaseward events --since 10m      see what was done before you retry")
     }
 
     /// Adds a hint.

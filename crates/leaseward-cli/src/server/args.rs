@@ -12,6 +12,7 @@ use crate::args::steady::StableFor;
 pub(crate) enum ServerCommand {
     /// List servers.
     #[command(after_help = "Examples:\n  leaseward server ls\n  leaseward server ls -o wide")]
+    #[command(alias = "list")]
     Ls,
     /// Show one server, or its spec with `-o toml`.
     #[command(after_help = "Examples:\n  leaseward server get pay-1\n  leaseward server get pay-1 -o field=.machine")]
@@ -189,6 +190,7 @@ pub(crate) enum ServerCommand {
     },
     /// Delete a stopped server.
     #[command(after_help = "Examples:\n  leaseward server rm pay-1\n  leaseward server rm pay-1 --dry-run")]
+    #[command(aliases = ["del", "delete", "remove"])]
     Rm {
         /// Name of the server.
         name: String,

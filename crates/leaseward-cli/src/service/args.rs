@@ -9,6 +9,7 @@ use clap::Subcommand;
 pub(crate) enum ServiceCommand {
     /// List services.
     #[command(after_help = "Examples:\n  leaseward service ls\n  leaseward service ls -o wide")]
+    #[command(alias = "list")]
     Ls,
     /// Show one service, or its spec with `-o toml`.
     #[command(after_help = "Examples:\n  leaseward service get queue\n  leaseward service get queue -o field=.server")]
@@ -52,6 +53,7 @@ pub(crate) enum ServiceCommand {
     },
     /// Deactivate a service and delete it.
     #[command(after_help = "Examples:\n  leaseward service rm queue --dry-run\n  leaseward service rm queue --yes")]
+    #[command(aliases = ["del", "delete", "remove"])]
     Rm {
         /// Name of the service.
         name: String,

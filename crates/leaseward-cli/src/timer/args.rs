@@ -9,6 +9,7 @@ use clap::Subcommand;
 pub(crate) enum TimerCommand {
     /// List timers.
     #[command(after_help = "Examples:\n  leaseward timer ls\n  leaseward timer ls -o wide")]
+    #[command(alias = "list")]
     Ls,
     /// Show a timer and its next runs, or its spec with `-o toml`.
     #[command(after_help = "Examples:\n  leaseward timer get report\n  leaseward timer get report -o yaml")]
@@ -71,6 +72,7 @@ pub(crate) enum TimerCommand {
     },
     /// Delete a timer and its history, and stop an attempt in progress.
     #[command(after_help = "Examples:\n  leaseward timer rm report\n  leaseward timer rm report --dry-run")]
+    #[command(aliases = ["del", "delete", "remove"])]
     Rm {
         /// Name of the timer.
         name: String,

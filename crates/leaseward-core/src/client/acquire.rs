@@ -19,7 +19,8 @@ use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::client::lease::{Lease, Timing};
 use crate::error::{Error, Result};
 use crate::limits::{
-    ATTEMPT, QUEUE_RETRY, RENEWAL_HEADROOM, RENEWALS_PER_TTL, STALL_LIMIT, TIMEOUT_MAX, TTL, WRITE_WITHIN,
+    ATTEMPT, OWNER_BYTES_MAX, QUEUE_RETRY, RENEWAL_HEADROOM, RENEWALS_PER_TTL, STALL_LIMIT, TIMEOUT_MAX, TTL,
+    WRITE_WITHIN,
 };
 
 /// The options for acquiring a lease, from [`Cluster::lease`](crate::Cluster::lease). Each acquisition opens its own
@@ -115,8 +116,8 @@ impl LeaseRequest {
         self
     }
 
-    /// Sets the holder's name in `leaseward lease ls`. Default: the embedded node's name, or the program's name and
-    /// process ID.
+    /// Sets the holder's name in `leaseward lease ls`. Default: the embedded node's name, or the program's name, host
+    /// and process ID.
     #[must_use]
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = owner.into();
@@ -211,7 +212,7 @@ impl LeaseRequest {
         let acquire = Acquire {
             lease: self.lease.clone(),
             session: SessionId(0),
-            holder: format!("{:.96}#{:016x}", self.owner, random::unique() as u64),
+            holder: format!("{:.OWNER_BYTES_MAX$}#{:016x}", self.owner, random::unique() as u64),
             wait: !left.is_zero(),
             priority: self.priority,
             lock_delay_ms: millis(self.lock_delay),

@@ -9,6 +9,7 @@
 //!   clusters, it uses none of them.
 //! - A client reaches every node that accepts connections, however near the others are, and never waits for one.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -56,9 +57,23 @@ struct Attempts {
     failed: Vec<NodeId>,
     /// The path of the latest connection.
     path: Path,
+    /// Why the latest attempt for each address has failed, since that connection.
+    causes: BTreeMap<String, String>,
 }
 
 impl Attempts {
+    /// Removes the attempts that have ended without a connection, and keeps their causes.
+    fn remove_failed(&mut self) {
+        for opening in self.openings.extract_if(.., |opening| !opening.is_alive()) {
+            let cause = match opening.failure() {
+                Some((CallError::Broken(why) | CallError::Refused { why, .. }, _)) => why,
+                Some((CallError::Timeout | CallError::Silent, _)) => "the handshake timed out".to_owned(),
+                None => continue,
+            };
+            self.causes.insert(opening.address().to_owned(), cause);
+        }
+    }
+
     /// Returns a value that is lower for a more promising node.
     fn rank(&self, node: NodeId) -> Option<usize> {
         self.failed.iter().position(|failed| *failed == node)
@@ -68,7 +83,8 @@ impl Attempts {
 impl Dialer {
     /// Returns a dialer that expects nodes at this distance.
     pub(super) fn new(round_trip: Duration) -> Self {
-        Self(Mutex::new(Attempts { openings: Vec::new(), failed: Vec::new(), path: Path::assuming(round_trip) }))
+        let path = Path::assuming(round_trip);
+        Self(Mutex::new(Attempts { openings: Vec::new(), failed: Vec::new(), path, causes: BTreeMap::new() }))
     }
 
     fn lock(&self) -> MutexGuard<'_, Attempts> {
@@ -98,6 +114,7 @@ impl Dialer {
     pub(super) fn record_choice(&self, connection: &Connection) {
         let mut attempts = self.lock();
         attempts.path = connection.path().clone();
+        attempts.causes.clear();
         let keeps_others = !attempts.failed.is_empty() && !SafetyRule::DistantNode.is_disabled();
         attempts.openings.retain(|opening| keeps_others && opening.address() != connection.address());
     }
@@ -126,7 +143,7 @@ impl Dialer {
     /// Returns the attempt for an address, which an earlier call may have started.
     fn opening(&self, connector: &Connector, instance: u128, address: &str) -> Arc<Opening> {
         let mut attempts = self.lock();
-        attempts.openings.retain(|opening| opening.is_alive());
+        attempts.remove_failed();
         if let Some(running) = attempts.openings.iter().find(|opening| opening.address() == address) {
             return Arc::clone(running);
         }
@@ -138,6 +155,19 @@ impl Dialer {
         let opening = Arc::new(Opening::start(address, path, open));
         attempts.openings.push(Arc::clone(&opening));
         opening
+    }
+
+    /// Returns the error of a request that was not sent, with the cause for each address.
+    pub(super) fn cannot_connect(&self, addresses: &[String]) -> CallError {
+        let mut attempts = self.lock();
+        attempts.remove_failed();
+        let describe = |address: &String| {
+            format!("{address}: {}", attempts.causes.get(address).map_or("no response", String::as_str))
+        };
+        CallError::Broken(match addresses {
+            [] => "no node address is configured".to_owned(),
+            _ => format!("cannot connect to {}", addresses.iter().map(describe).collect::<Vec<_>>().join("; ")),
+        })
     }
 
     /// Returns the most promising connection that an earlier attempt has opened meanwhile.
@@ -166,12 +196,11 @@ impl Dialer {
             Some(ready) => Ok(ready),
             None => race(pin, addresses, first, |address| self.opening(connector, instance, address)).await,
         };
-        match &opened {
-            Ok((_, connection)) => self.record_choice(connection),
+        opened.inspect(|(_, connection)| self.record_choice(connection)).map_err(|error| {
             // The nodes that did respond were rejected.
-            Err(_) => self.lock().openings.retain(|opening| opening.connection().is_none()),
-        }
-        opened
+            self.lock().openings.retain(|opening| opening.connection().is_none());
+            if matches!(error, CallError::Refused { .. }) { error } else { self.cannot_connect(addresses) }
+        })
     }
 }
 
@@ -190,7 +219,7 @@ async fn race(
     // A client without a pin tries every address at once, to compare their clusters.
     let mut turns = first..first + addresses.len();
     let compares = pin.is_unset();
-    let mut last_error = CallError::Broken("no node address is configured".into());
+    let mut last_error = CallError::Silent;
     let mut opening = TaskSet::new();
     loop {
         for turn in turns.by_ref().take(if compares { usize::MAX } else { 1 }) {

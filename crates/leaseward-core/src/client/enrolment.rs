@@ -71,6 +71,7 @@ impl Applicant {
 
         let deadline = Instant::now() + ENROL_WITHIN;
         let mut last_error = "no node address is configured".to_owned();
+        let mut maybe_applied = false;
         for address in self.addresses.iter().cycle().take_while(|_| Instant::now() < deadline) {
             let request = RpcRequest::Enrol(Box::new(EnrolRequest {
                 token: self.token.name.clone(),
@@ -83,7 +84,7 @@ impl Applicant {
             }));
             let exchange = async {
                 let node = Connection::open_with(&connector, address, &hello).await?;
-                Ok((node.cluster(), node.call(&request, ENROL_WITHIN).await?))
+                Ok((node.cluster(), node.call(&request, ENROL_WITHIN).await.inspect_err(|_| maybe_applied = true)?))
             };
 
             last_error = match exchange.await {
@@ -94,6 +95,7 @@ impl Applicant {
                     if !should_retry {
                         return Err(Error::Failed { code, why });
                     }
+                    maybe_applied |= code == Code::OutcomeUnknown;
                     format!("{address}: {why}")
                 }
                 Ok((_, other)) => return Err(unexpected(&other)),
@@ -102,6 +104,10 @@ impl Applicant {
             sleep(ENROL_WITHIN / 50).await;
         }
 
+        if maybe_applied && !dry_run {
+            let why = format!("{last_error}; the join token may have been used, so retry with the same data directory");
+            return Err(Error::Failed { code: Code::OutcomeUnknown.into(), why });
+        }
         Err(Error::Unavailable(last_error))
     }
 }

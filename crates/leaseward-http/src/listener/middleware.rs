@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::api::Api;
-use crate::extract::{AsOf, AsOfSlot};
+use crate::extract::{AsOf, AsOfSlot, ChangeSlot};
 use crate::limits::{REFUSAL_BYTES_MAX, REQUEST_WITHIN};
 use crate::model::Problem;
 use crate::model::problem::ProblemBody;
@@ -54,6 +54,10 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     let id = api.next_request_id();
     let as_of_slot = AsOfSlot::default();
     request.extensions_mut().insert(as_of_slot.clone());
+    let change_slot = (!request.method().is_safe()).then(ChangeSlot::default);
+    if let Some(slot) = &change_slot {
+        request.extensions_mut().insert(slot.clone());
+    }
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let route = request.extensions().get::<MatchedPath>().cloned();
     let has_capacity = request.extensions().get::<OverCapacity>().is_none();
@@ -71,6 +75,9 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     };
 
     as_problem(&mut response).await;
+    if change_slot.is_some_and(|slot| slot.has_changed()) {
+        admit_change(&mut response);
+    }
     if let Some(PendingProblem(mut problem)) = response.extensions_mut().remove::<PendingProblem>() {
         problem.instance = format!("urn:leaseward:request:{id}");
         problem.leader = api.leader_name();
@@ -103,6 +110,16 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
 
     api.shared.metrics.count_request(route.as_ref().map(MatchedPath::as_str), response.status());
     response
+}
+
+/// Replaces an error that promises that nothing was changed, for a request that has committed a step.
+fn admit_change(response: &mut Response) {
+    if let Some(PendingProblem(problem)) = response.extensions().get()
+        && matches!(Code::parse(&problem.code), Some(Code::Unavailable | Code::Overloaded))
+    {
+        let detail = format!("the request was applied in full or in part, and then failed: {}", problem.detail);
+        *response = Fault::from(problem::of(Code::OutcomeUnknown, detail)).into_response();
+    }
 }
 
 /// Converts a rejection from the router or an extractor to a problem document.
@@ -169,4 +186,24 @@ fn timeout_fault(method: &axum::http::Method, time_limit: Duration) -> Fault {
         return problem::of(Code::Unavailable, format!("request timed out after {ms} ms")).into();
     }
     problem::of(Code::OutcomeUnknown, format!("request timed out after {ms} ms; the outcome is unknown")).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_after_a_commit_does_not_deny_the_change() {
+        for (code, expected, status) in [
+            (Code::Unavailable, Code::OutcomeUnknown, 504),
+            (Code::Overloaded, Code::OutcomeUnknown, 504),
+            (Code::NotFound, Code::NotFound, 404),
+        ] {
+            let mut response = Fault::from(problem::of(code, "the cause")).into_response();
+            admit_change(&mut response);
+            let PendingProblem(problem) = response.extensions().get().expect("a problem");
+            assert!(problem.code == expected && problem.detail.ends_with("the cause"), "{problem:?}");
+            assert_eq!(response.status(), status);
+        }
+    }
 }

@@ -114,7 +114,7 @@ async fn acquire(
     State(api): State<Api>,
     Path(lease): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-    write: Write,
+    mut write: Write,
     Body(body): Body<AcquireLease>,
 ) -> Result<At<Response>, Fault> {
     let lease: LeaseName = name(&lease)?;
@@ -122,6 +122,8 @@ async fn acquire(
     let time_limit = body.wait.map(wait).transpose()?.filter(|wait| !wait.is_zero());
     let ttl_ms = body.ttl.map_or(TTL_MS_USUAL, model::Duration::millis);
     let started = Instant::now();
+    // A claim that fails is withdrawn, and reports an uncertain withdrawal itself.
+    write.change_slot = Default::default();
 
     // Propose in a separate task. If the client disconnects meanwhile, the task still produces the claim, and dropping
     // it withdraws the acquire.

@@ -268,6 +268,20 @@ impl Links {
         request: &RpcRequest,
         time_limit: Duration,
     ) -> Result<RpcResponse, CallError> {
+        self.call_noting_send(node, address, purpose, request, time_limit, &mut false).await
+    }
+
+    /// As [`Self::call`], and sets `is_sent` once the node may receive the request.
+    #[doc(hidden)]
+    pub async fn call_noting_send(
+        &self,
+        node: NodeId,
+        address: &str,
+        purpose: Purpose,
+        request: &RpcRequest,
+        time_limit: Duration,
+        is_sent: &mut bool,
+    ) -> Result<RpcResponse, CallError> {
         let lane = if request.has_large_entries() { Lane::LargeEntries } else { Lane::For(purpose) };
         let (began, opening) = (Instant::now(), self.opening(node, address, lane)?);
         let (time_limit, path) = (time_limit.min(TIMEOUT_MAX), opening.path());
@@ -279,6 +293,7 @@ impl Links {
             }
         };
 
+        *is_sent = true;
         let left = (time_limit + path.allowance()).saturating_sub(began.elapsed());
         match request {
             RpcRequest::GetFrames(_) | RpcRequest::Delta { .. } => connection.call_heard(request, left).await,

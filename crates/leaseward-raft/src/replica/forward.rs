@@ -381,6 +381,7 @@ impl Forwarder {
         info: &NodeInfo,
         rpc: &RpcRequest,
         allowance: Duration,
+        is_sent: &mut bool,
     ) -> Result<RpcResponse, CallError> {
         let replaced = async {
             sleep(ATTEMPT_TIMEOUT).await;
@@ -390,7 +391,7 @@ impl Forwarder {
         };
         tokio::select! {
             biased;
-            response = self.node.call(id, &info.peer_address, rpc, ATTEMPT_TIMEOUT + allowance) => response,
+            response = self.node.call_noting_send(id, &info.peer_address, rpc, ATTEMPT_TIMEOUT + allowance, is_sent) => response,
             () = replaced, if !allowance.is_zero() => Err(CallError::Timeout),
         }
     }
@@ -411,10 +412,10 @@ impl Forwarder {
         debug_assert!(!request.command.is_internal(), "the leader's internal commands are never forwarded");
 
         let allowance = self.allowance(PROPOSE_COMMITS) + transfer_time(&request);
-        match self.call_leader(id, info, &RpcRequest::Propose(request), allowance).await {
+        let mut is_sent = false;
+        match self.call_leader(id, info, &RpcRequest::Propose(request), allowance, &mut is_sent).await {
             Ok(RpcResponse::Proposed(outcome)) => Outcome::into(outcome),
-            // The connection was refused, so the request was not sent.
-            Err(CallError::Refused { .. }) => Err(NotCommitted::NoLeader),
+            Err(_) if !is_sent => Err(NotCommitted::NoLeader),
             Ok(_) | Err(_) => Err(NotCommitted::Unknown),
         }
     }
@@ -543,7 +544,10 @@ impl Forwarder {
             }
             (id, info) if may_forward => {
                 let _permit = timeout(ATTEMPT_TIMEOUT, self.reads.acquire()).await.ok()?;
-                match self.call_leader(id, &info, &RpcRequest::ReadPoint, self.allowance(CONFIRM_COMMITS)).await {
+                match self
+                    .call_leader(id, &info, &RpcRequest::ReadPoint, self.allowance(CONFIRM_COMMITS), &mut false)
+                    .await
+                {
                     Ok(RpcResponse::ReadPoint(read_index)) => read_index,
                     Ok(_) | Err(_) => None,
                 }

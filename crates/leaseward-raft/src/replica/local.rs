@@ -101,6 +101,18 @@ impl LocalNode {
         self.links.call(peer, address, Purpose::Control, request, time_limit)
     }
 
+    /// As [`Self::call`], for a request that changes the cluster. Sets `is_sent` once the peer may receive it.
+    pub(crate) fn call_noting_send(
+        &self,
+        peer: NodeId,
+        address: &str,
+        request: &RpcRequest,
+        time_limit: Duration,
+        is_sent: &mut bool,
+    ) -> impl Future<Output = Result<RpcResponse, CallError>> {
+        self.links.call_noting_send(peer, address, Purpose::Control, request, time_limit, is_sent)
+    }
+
     /// Returns whether a peer responds and is not quarantined.
     pub(crate) async fn probe(&self, peer: NodeId, address: &str) -> bool {
         let response = self.call(peer, address, &RpcRequest::Status, PROBE_TIMEOUT).await;

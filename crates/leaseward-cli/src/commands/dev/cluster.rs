@@ -6,19 +6,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use leaseward_http::internal::ServerList;
 use leaseward_http::model::{ClusterStatus, MachineList, NodeList};
 use leaseward_state::Code;
 use leaseward_state::policy::Policy;
-use reqwest::Method;
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::ports::{self, Port, VoterPorts};
 use super::{counted, program, roles};
 use crate::api::Api;
-use crate::api::route::Route;
 use crate::api::target::Target;
 use crate::commands::agent::inherited;
 use crate::output::diagnostic::Diagnostic;
@@ -239,17 +235,20 @@ impl DevCluster {
 
     /// Kills a machine: its agent and everything that runs on it, at once.
     pub(super) fn kill_machine(&mut self, machine: &str) -> Result<(), Diagnostic> {
-        let shims = leaseward_node::live_shims(&self.run_dir(machine));
         let process = self.machines.iter_mut().find(|process| process.name == machine);
         let process =
             process.ok_or_else(|| Diagnostic::new(Code::NotFound, format!("there is no machine {machine}")))?;
         process.kill();
-        for shim in shims {
+        self.signal_shims(machine, Signal::KILL);
+        Ok(())
+    }
+
+    fn signal_shims(&self, machine: &str, signal: Signal) {
+        for shim in leaseward_node::live_shims(&self.run_dir(machine)) {
             if let Some(pid) = i32::try_from(shim).ok().and_then(Pid::from_raw) {
-                kill_process(pid, Signal::KILL).ok();
+                kill_process(pid, signal).ok();
             }
         }
-        Ok(())
     }
 
     /// Starts a machine's agent again.
@@ -261,18 +260,15 @@ impl DevCluster {
         }
     }
 
-    /// Stops the servers, then everything else.
+    /// Ends every process. The cluster records nothing of this, so a kept one runs its servers again.
     pub(super) async fn stop(&mut self) {
-        let api = self.api();
-        let response = tokio::time::timeout(Duration::from_secs(2), api.list::<ServerList>("/v1/servers")).await;
-        if let Ok(Ok(servers)) = response {
-            for server in servers.items {
-                if let Ok(route) = Route::server(&server.name) {
-                    api.call::<Value>(Method::POST, route.then("stop"), None::<&()>).await.ok();
-                }
-            }
-        }
+        // The leader and the agents go first, or they would replace each server that exits.
+        self.voters.iter_mut().chain(&mut self.machines).for_each(Process::kill);
         let machines: Vec<String> = self.machines.iter().map(|process| process.name.clone()).collect();
+        for machine in &machines {
+            self.signal_shims(machine, Signal::TERM);
+        }
+
         let deadline = Instant::now() + Duration::from_secs(3);
         let has_live_shims = |cluster: &Self| {
             machines.iter().any(|machine| !leaseward_node::live_shims(&cluster.run_dir(machine)).is_empty())
@@ -280,11 +276,8 @@ impl DevCluster {
         while has_live_shims(self) && Instant::now() < deadline {
             sleep(Duration::from_millis(20)).await;
         }
-        for machine in machines {
-            self.kill_machine(&machine).ok();
-        }
-        for voter in &mut self.voters {
-            voter.kill();
+        for machine in &machines {
+            self.signal_shims(machine, Signal::KILL);
         }
     }
 

@@ -1,6 +1,7 @@
 //! The demo: starts a server, kills its machine, and shows the failover and the machine catching up on config.
 
 use std::fs;
+use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use leaseward_http::internal::{Server, ServerFile};
 use leaseward_http::model::{MemberSyncList, ServerPhase, SyncPhase};
 use leaseward_state::Code;
 use reqwest::Method;
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::DevCluster;
@@ -27,7 +29,10 @@ pub(super) async fn run(cluster: &mut DevCluster, began: Instant) -> Result<(), 
     let v1 = publish(&api, &source, "version one").await?;
     show!("✓ config set `demo` v{v1} published                             {:.1} s", began.elapsed().as_secs_f64());
     define_server(cluster, &api).await?;
-    let server = until(&api, "`hello` to start", |server| server.phase == ServerPhase::Running).await?;
+    // A kept cluster may still list the instance of its last run, so only a response counts.
+    let is_up = |server: &Server| server.phase == ServerPhase::Running && TcpStream::connect(address).is_ok();
+    until(&api, "`hello` to start", is_up).await?;
+    let server = until(&api, "`hello` to start", is_up).await?;
     let host = server.machine.clone().unwrap_or_default();
     show!(
         "✓ server `hello` on {host}, address {address}, fencing token {}        {:.1} s",
@@ -114,7 +119,9 @@ async fn define_server(cluster: &DevCluster, api: &Api) -> Result<(), Diagnostic
     );
     let spec = ServerFile::from_toml(&text)
         .map_err(|problem| Diagnostic::new(&problem.code, format!("invalid demo server spec: {}", problem.detail)))?;
-    api.call::<Server>(Method::PUT, "/v1/servers/hello", Some(&spec)).await.map(drop)
+    api.call::<Server>(Method::PUT, "/v1/servers/hello", Some(&spec)).await?;
+    // In a kept cluster, it may have been stopped.
+    api.call::<Value>(Method::POST, "/v1/servers/hello/start", None::<&()>).await.map(drop)
 }
 
 /// Publishes a greeting as the next version of the set.

@@ -40,6 +40,16 @@ pub(super) fn no_leader() -> RpcResponse {
     failed(Code::Unavailable, "the cluster has no reachable leader")
 }
 
+/// Corrects the failure of a step that follows another. `LW0501` would promise that nothing was changed.
+fn after_earlier_step(failure: RpcResponse) -> RpcResponse {
+    match failure {
+        RpcResponse::Failed { code, why } if code == Code::Unavailable => {
+            failed(Code::OutcomeUnknown, format!("the change may have been applied in part, so repeat it: {why}"))
+        }
+        other => other,
+    }
+}
+
 /// Returns the voters that remain without `removed`, and without those that an interrupted change was removing.
 fn voters_without(membership: &Membership, removed: NodeId) -> BTreeSet<NodeId> {
     membership.voters.last().into_iter().flatten().copied().filter(|id| *id != removed).collect()
@@ -122,7 +132,7 @@ impl Members {
     /// Removes a node that does not vote. Its key is revoked first, so that an interrupted removal can be repeated.
     pub(crate) async fn remove_node(&self, id: NodeId) -> Result<(), RpcResponse> {
         self.certificates.revoke_node(id).await?;
-        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
+        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await.map_err(after_earlier_step)
     }
 
     /// Carries out a change that an operator asked for.
@@ -180,10 +190,11 @@ impl Members {
                         return response;
                     }
                 }
-                match change {
+                let last_step = match change {
                     MemberChange::Remove(_) => self.remove_node(id).await,
                     _ => self.set_eligibility(&membership, id, VotingEligibility::Learner).await,
-                }
+                };
+                if voters.contains(&id) { last_step.map_err(after_earlier_step) } else { last_step }
             }
             MemberChange::FinishUpgrade => return self.finish_upgrade().await,
             MemberChange::Transfer(to) => return self.transfer(&voters, &membership, to).await,

@@ -60,11 +60,15 @@ impl PeerServer {
 
         match leader.filter(|(id, _)| *id != own_id) {
             Some((id, info)) if may_forward => {
-                let time_limit = Duration::from_secs(12);
-                self.node
-                    .call(id, &info.peer_address, request, time_limit)
-                    .await
-                    .unwrap_or_else(|error| failed(Code::Unavailable, error.to_string()))
+                let (address, time_limit, mut is_sent) = (&info.peer_address, Duration::from_secs(12), false);
+                let response = self.node.call_noting_send(id, address, request, time_limit, &mut is_sent).await;
+                response.unwrap_or_else(|error| match is_sent {
+                    true => failed(
+                        Code::OutcomeUnknown,
+                        format!("no response from the leader at {address}: {error}; the outcome is unknown"),
+                    ),
+                    false => failed(Code::Unavailable, format!("cannot connect to the leader at {address}: {error}")),
+                })
             }
             _ => failed(Code::Unavailable, "the cluster has no reachable leader"),
         }
