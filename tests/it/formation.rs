@@ -42,6 +42,30 @@ async fn a_founder_with_an_empty_disk_rejoins_and_never_founds_a_second_cluster(
 }
 
 #[tokio::test]
+async fn an_emptied_first_node_without_peers_in_its_settings_founds_no_second_cluster() {
+    let mut site = Site::new();
+    for name in ALL {
+        site.renumber(name);
+        site.configure(name, if name == "a" { &[] } else { &["a"] }, "");
+        site.start(name);
+    }
+    site.until_three_vote("c").await;
+    site.works(&format!("leaseward --addr {} lease acquire kept --ttl 10m", site.api("a")));
+    site.kill("a");
+    site.works("rm -r a");
+    site.fails("timeout 60 leaseward agent --config a.toml", "LW0409");
+
+    // The refusal outlasts the calls that caused it.
+    ALL[1..].iter().for_each(|name| site.kill(name));
+    site.fails("timeout 60 leaseward agent --config a.toml", "cluster-exists");
+
+    ALL[1..].iter().for_each(|name| site.start(name));
+    site.until(&format!("leaseward join {} --replace --config a.toml --no-start", site.peer("b"))).await;
+    site.start("a");
+    until_formed(&site).await;
+}
+
+#[tokio::test]
 async fn one_voter_and_then_all_voters_return_at_new_addresses() {
     let mut site = from_template().await;
     for moved in [&ALL[2..], &ALL] {

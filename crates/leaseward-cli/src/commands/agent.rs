@@ -1,6 +1,7 @@
 //! `leaseward agent`: the daemon. Runs a voter, a machine agent or both, depending on the settings.
 
 pub(crate) mod credentials;
+pub(crate) mod founding;
 pub(crate) mod inherited;
 mod machine;
 mod notify;

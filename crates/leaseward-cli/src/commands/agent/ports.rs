@@ -21,6 +21,8 @@ use crate::settings::Settings;
 
 pub(super) struct Ports {
     pub(super) peer: Arc<StdListener>,
+    /// Whether `dev` has just chosen the peer port, so that no cluster knows it.
+    pub(super) is_inherited: bool,
     api: StdListener,
     etcd: Option<StdListener>,
     local: Option<StdUnixListener>,
@@ -40,6 +42,7 @@ impl Ports {
         tls: &Tls,
         inherited: &mut Vec<StdListener>,
     ) -> Result<Self, Diagnostic> {
+        let is_inherited = !inherited.is_empty();
         let mut inherit_or_bind = async |address: SocketAddr, key: &str| match inherited
             .iter()
             .position(|listener| listener.local_addr().is_ok_and(|bound| bound == address))
@@ -60,7 +63,7 @@ impl Ports {
         // The socket's file may be on a disk that does not respond.
         let path = settings.socket();
         let local = spawn_blocking(move || path.as_deref().and_then(bind_api_socket)).await.ok().flatten();
-        Ok(Self { peer: Arc::new(peer), api, etcd, local })
+        Ok(Self { peer: Arc::new(peer), is_inherited, api, etcd, local })
     }
 
     pub(super) fn listeners(&self) -> io::Result<Listeners> {

@@ -24,6 +24,7 @@ use super::settings_file::{SettingsFile, stored_cluster_id};
 use super::{START_TIMEOUT, confirm, database, preflight, save_context, start};
 use crate::api::target::Contexts;
 use crate::args::{Global, InitArguments};
+use crate::commands::agent::founding;
 use crate::commands::cert::{own_ca, short_id};
 use crate::commands::token::write_secret;
 use crate::output::diagnostic::Diagnostic;
@@ -148,6 +149,12 @@ async fn create(
     // Fail on an unreadable contexts file before the cluster is created.
     Contexts::load()?;
     preflight(settings).await?;
+    if !has_data
+        && database.is_none()
+        && let Ok(port) = std::net::TcpListener::bind(settings.peer_listen())
+    {
+        founding::check(settings, &port).await?;
+    }
 
     let (mut node, _) = settings.replica();
     let effect = if is_restored { "starts the restored cluster" } else { "creates a new, empty cluster" };

@@ -24,6 +24,9 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
+const HOW_TO_REJOIN: &str = "To rejoin, use `Builder::peers` and `Builder::replace`; after `init_tls`, add \
+    `Builder::join_token` with a token from `Cluster::create_replacement_token`. To start over, stop the other nodes first";
+
 /// Refuses to found a cluster beside an existing one, and marks the directory as that of an embedded node.
 pub(super) async fn prepare(
     settings: &Settings,
@@ -45,7 +48,12 @@ pub(super) async fn prepare(
             code: Code::Io.into(),
             why: format!("cannot listen on {}: {error}", settings.listen),
         })?;
-        check_no_cluster(settings, fixed.as_ref(), peers).await.map_err(|error| start_error(&error))?;
+        check_no_cluster(settings, fixed.as_ref(), peers).await.map_err(|error| {
+            match error.code() == Code::AlreadyExists {
+                true => Error::Start { code: error.code().into(), why: format!("{error}. {HOW_TO_REJOIN}") },
+                false => start_error(&error),
+            }
+        })?;
         options.listener = options.listener.take().or(fixed.map(Arc::new));
     }
 

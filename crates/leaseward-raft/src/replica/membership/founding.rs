@@ -1,4 +1,4 @@
-//! Looks for an existing cluster before an embedded node founds one by itself.
+//! Looks for an existing cluster before a node founds one by itself.
 //!
 //! A supervisor restarts a program with the same calls, also after its volume was lost. That node has no certificate
 //! with which to ask, and perhaps no list of peers. But its old peers still call its address.
@@ -82,12 +82,7 @@ pub fn check_no_cluster<'a>(
         };
 
         let Some(evidence) = evidence else { return Ok(()) };
-        let reason = format!(
-            "{} has no data, and will not create a second cluster, because {evidence}. To rejoin, use `Builder::peers` \
-             and `Builder::replace`; after `init_tls`, add `Builder::join_token` with a token from \
-             `Cluster::create_replacement_token`. To start over, stop the other nodes first",
-            settings.name
-        );
+        let reason = format!("{} has no data, and will not create a second cluster, because {evidence}", settings.name);
         Err(refused(Code::AlreadyExists, reason))
     })
 }

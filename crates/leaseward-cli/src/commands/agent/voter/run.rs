@@ -8,7 +8,7 @@ use leaseward_etcd::internal as etcd;
 use leaseward_http::Api;
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::storage::sled_store::SledStore;
-use leaseward_raft::{Replica, StartOptions};
+use leaseward_raft::{Replica, Start, StartOptions};
 use leaseward_state::Code;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
@@ -16,8 +16,8 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{Phase, Shared, has_identity};
-use crate::commands::agent::credentials;
 use crate::commands::agent::ports::{Listeners, Ports};
+use crate::commands::agent::{credentials, founding};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::queue;
 
@@ -82,6 +82,13 @@ impl Run {
         }
 
         let (mut replica, start) = settings.replica();
+        // A database shows by itself that it has a cluster, and so does a certificate from a cluster's own CA.
+        let is_enrolled = tls.credentials().is_some_and(|credentials| credentials.trust.current.is_some());
+        let founds = matches!(start, Start::Bootstrap) && !has_identity(settings) && !is_enrolled;
+        if founds && !self.ports.is_inherited && settings.leasing.database()?.is_none() {
+            founding::check(settings, &self.ports.peer).await?;
+        }
+
         leaseward_raft::internal::Hosting::Daemon.record(&replica.data).ok();
         // The failure is logged when it is published.
         replica.fatal = Arc::new(|_| ());
