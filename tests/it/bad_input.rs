@@ -262,6 +262,39 @@ async fn grow_log(lab: &Lab) {
 }
 
 #[tokio::test]
+async fn voter_whose_keys_fill_its_disk_warns_restarts_and_recovers_by_deletes() {
+    let Some(small) = SmallDisk::mount(288) else { return };
+    let data = small.path().join("n1");
+    let mut lab = Lab::start(Plan { voters: 1, last_voter_data: Some(data), ..Plan::default() }).await;
+    let body = json!({ "value": "x".repeat(1 << 20) });
+    let put = async |lab: &Lab, number: usize| {
+        let (status, reply) = lab.call(Method::PUT, &format!("/v1/kv/key?key=k/{number}"), Some(&body)).await?;
+        assert!(status < 300 || reply["code"] == "LW0605", "{reply}");
+        Some(status < 300)
+    };
+
+    let mut stored = 0;
+    while put(&lab, stored).await.expect("a response") {
+        stored += 1;
+    }
+    assert!(stored > 40, "only {stored} MiB fit");
+    eventually("the problem is listed", async || lab.run(&["status"]).1.contains("n1 is low on space")).await;
+    assert!(lab.cli(&["lease", "acquire", "job", "--ttl", "1h"]).status.success());
+
+    lab.kill_voter(0);
+    lab.start_voter(0);
+    let last = format!("k/{}", stored - 1);
+    eventually("the keys are back", async || lab.cli(&["kv", "get", &last]).stdout.len() >= 1 << 20).await;
+
+    let delete = async |lab: &Lab| Some(lab.call(Method::DELETE, "/v1/kv/keys?prefix=k/", None).await?.0 < 300);
+    lab.until("the keys are deleted", delete, true).await;
+    for number in 0..8 {
+        lab.until("keys are stored again", async |lab: &Lab| put(lab, number % 4).await, true).await;
+    }
+    eventually("the problem ends", async || !lab.run(&["status"]).1.contains("low on space")).await;
+}
+
+#[tokio::test]
 async fn sighup_reloads_the_settings_and_stops_nothing() {
     let mut lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
     lab.signal_voter(0, Signal::HUP);

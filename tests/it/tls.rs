@@ -6,6 +6,7 @@ mod etcd;
 pub(crate) mod migration;
 mod recovery;
 mod roles;
+mod tokens;
 
 use leaseward_tests::site::Site;
 

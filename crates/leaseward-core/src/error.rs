@@ -146,6 +146,10 @@ pub enum LostReason {
     Released,
     /// The program called [`Cluster::shutdown`](crate::Cluster::shutdown).
     ShutDown,
+    /// The lease expired, and the last renewal was refused because the access token has expired or was revoked.
+    Unauthenticated,
+    /// The lease expired, and the last renewal was refused with this error code.
+    Refused(&'static str),
 }
 
 impl fmt::Display for LostReason {
@@ -155,6 +159,8 @@ impl fmt::Display for LostReason {
             Self::Revoked => "revoked by the cluster",
             Self::Released => "released by the holder",
             Self::ShutDown => "the cluster handle was shut down",
+            Self::Unauthenticated => "renewal refused: the access token has expired or was revoked",
+            Self::Refused(code) => return write!(f, "renewal refused with {code}; see `leaseward explain {code}`"),
         })
     }
 }

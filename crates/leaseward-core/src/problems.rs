@@ -24,6 +24,7 @@ mod sites;
 mod strays;
 pub(crate) mod survey;
 pub(crate) mod text;
+mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,6 +63,7 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     problems.extend(objects::config(state, sources.lost_versions));
     problems.extend(services::find(state));
     problems.extend(objects::others(state, now_ms));
+    problems.extend(tokens::find(survey, state, now_ms));
     problems.extend(advice::find(replica, state, survey.nodes.len(), now_ms));
 
     // Several nodes can report the same problem.

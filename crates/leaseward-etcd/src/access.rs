@@ -13,6 +13,7 @@ use hyper::header::{AUTHORIZATION, HOST, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Uri};
+use leaseward_raft::internal::{note_refusal, note_token_use};
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::tls::tokens::{Bearer, spell};
@@ -103,7 +104,11 @@ impl Caller {
     pub(crate) fn access<'a>(&self, node: &Node, state: &'a State) -> Result<Option<KeyAccess<'a>>> {
         if state.access().is_on() {
             let token = self.token.as_ref().map_err(Status::clone)?;
-            verify(token, state)?;
+            if let Err(error) = token.verify(state.access(), UnixMillis(wall_millis())) {
+                note_refusal(&node.replica, "etcd", Some(token.name.as_str()), Some(&self.peer.origin), error.why);
+                return Err(Status::BAD_TOKEN);
+            }
+            note_token_use(&node.replica, state.access(), &token.name);
             let access = state.key_access(&token.name);
             return if access.any() { Ok(Some(access)) } else { Err(Status::DENIED) };
         }
@@ -138,7 +143,11 @@ fn verify(token: &Bearer, state: &State) -> Result<()> {
 }
 
 /// Accepts a token's name, with the whole token or only its secret as the password.
-pub(crate) async fn authenticate(node: &Node, request: AuthenticateRequest) -> Result<AuthenticateResponse> {
+pub(crate) async fn authenticate(
+    node: &Node,
+    peer: &Peer,
+    request: AuthenticateRequest,
+) -> Result<AuthenticateResponse> {
     node.catch_up().await?;
     let state = node.state();
     if !state.access().is_on() {
@@ -147,7 +156,11 @@ pub(crate) async fn authenticate(node: &Node, request: AuthenticateRequest) -> R
     let name = TokenName::new(request.name).map_err(|_| Status::BAD_PASSWORD)?;
     let password = request.password.trim();
     let is_valid = |text: &String| Bearer::parse(text).is_some_and(|it| it.name == name && verify(&it, &state).is_ok());
-    let token = [password.to_owned(), spell(&name, password)].into_iter().find(is_valid).ok_or(Status::BAD_PASSWORD)?;
+    let token = [password.to_owned(), spell(&name, password)].into_iter().find(is_valid).ok_or_else(|| {
+        let why = "the password is wrong, or its token is revoked or expired";
+        note_refusal(&node.replica, "etcd", Some(name.as_str()), Some(&peer.origin), why);
+        Status::BAD_PASSWORD
+    })?;
     Ok(AuthenticateResponse { header: node.current_header(), token })
 }
 

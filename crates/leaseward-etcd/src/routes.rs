@@ -160,7 +160,9 @@ async fn serve(call: &Arc<Call>, method: Option<Method>, head: Parts, body: Inco
         Method::Status => call.reply(cluster::status(node, inbox.unary_message().await?)).await?,
         Method::Alarm => call.reply(cluster::alarm(node, inbox.unary_message().await?)?).await?,
         Method::Defragment => call.reply(cluster::defragment(node, inbox.unary_message().await?)).await?,
-        Method::Authenticate => call.reply(authenticate(node, inbox.unary_message().await?).await?).await?,
+        Method::Authenticate => {
+            call.reply(authenticate(node, &call.caller.peer, inbox.unary_message().await?).await?).await?
+        }
         Method::AuthStatus => call.reply(cluster::auth_status(node, inbox.unary_message().await?).await?).await?,
         Method::Check => call.reply(cluster::grpc_health(node, inbox.unary_message().await?).await).await?,
     };

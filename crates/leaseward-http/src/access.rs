@@ -20,7 +20,7 @@ use axum::extract::{Request, State};
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use leaseward_raft::internal::network_allowance;
+use leaseward_raft::internal::{network_allowance, note_refusal, note_token_use};
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::tls::tokens::{self, Bearer};
 use leaseward_state::access::{AccessToken, Credential, Permission, Role};
@@ -102,7 +102,9 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
     // Every role may read metrics.
     let authorize =
         |caller: Caller| if is_metrics { Ok(caller) } else { caller.authorize(&permission).map(|()| caller) };
-    match bearer(&state, request.headers(), now).and_then(authorize) {
+    let identified = bearer(&state, request.headers(), now);
+    note_token(&api, &state, &request, identified.as_ref().err());
+    match identified.and_then(authorize) {
         Ok(caller) => {
             request.extensions_mut().insert(caller.clone());
 
@@ -120,6 +122,25 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
             if hides_hook_output { hook_output::hide(response) } else { response }
         }
         Err(fault) => challenge(fault),
+    }
+}
+
+/// Records the use of a request's token, or logs its refusal.
+fn note_token(api: &Api, state: &ClusterState, request: &Request, refusal: Option<&Fault>) {
+    let name = request.headers().get(header::AUTHORIZATION).map(|value| parse_bearer(value).map(|it| it.name));
+    match (name, refusal) {
+        (Some(Some(name)), None) => note_token_use(&api.replica, state.access(), &name),
+        (Some(name), Some(Fault::Problem(problem))) => {
+            let source = Source::from_extensions(request.extensions());
+            note_refusal(
+                &api.replica,
+                "api",
+                name.as_ref().map(TokenName::as_str),
+                source.origin().map(Arc::as_ref),
+                &problem.detail,
+            );
+        }
+        _ => {}
     }
 }
 
@@ -266,16 +287,16 @@ pub(crate) fn required_permission(method: &Method, path: &str) -> Option<Permiss
     })
 }
 
+fn parse_bearer(authorization: &HeaderValue) -> Option<Bearer> {
+    let (kind, token) = authorization.to_str().ok()?.split_once(' ')?;
+    Bearer::parse(token.trim()).filter(|_| kind.eq_ignore_ascii_case("bearer"))
+}
+
 pub(crate) fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<Caller, Fault> {
     let unknown = |reason: &str| Fault::from(problem::of(Code::Unauthenticated, reason));
     let authorization =
         headers.get(header::AUTHORIZATION).ok_or_else(|| unknown("this cluster requires an access token"))?;
-    let token = authorization.to_str().ok().and_then(|text| {
-        let (kind, token) = text.split_once(' ')?;
-        kind.eq_ignore_ascii_case("bearer").then_some(token.trim())
-    });
-    let bearer = token
-        .and_then(Bearer::parse)
+    let bearer = parse_bearer(authorization)
         .ok_or_else(|| unknown("`Authorization` must be `Bearer` followed by a token from `leaseward token create`"))?;
     if let Credential::Token(secret) = bearer.credential()
         && let Some(caller) = Caller::signed_in(state, &bearer.name, SignInSecret::Browser(secret), now)

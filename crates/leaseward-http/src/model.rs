@@ -31,7 +31,7 @@ mod tls;
 pub mod toml_file;
 pub(crate) mod transaction;
 
-pub use access::{CreateToken, Identity, RevokeToken, Token, TokenList};
+pub use access::{CreateToken, Identity, RevokeToken, Token, TokenDetails, TokenList};
 pub use cluster::{ClusterProblem, ClusterStatus, Count, Health, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 pub use event::{Compacted, EventList, EventRecord, Snapshot};
 pub use explain::{Explanation, Fact, Hint};

@@ -33,6 +33,18 @@ pub type Change = (RecordKey, Option<Record>);
 #[error("the state store is unusable: {0}")]
 pub struct Unusable(pub String);
 
+/// What a store needs in its next write.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NextWrite {
+    /// What has changed since the last one.
+    Changes,
+    /// The whole state, because it was discarded.
+    Everything,
+    /// Nothing, because it keeps no state now.
+    Nothing,
+}
+
 /// Storage for the applied state.
 pub trait StateStore: Send + 'static {
     /// Returns the stored state, if there is one.
@@ -46,6 +58,12 @@ pub trait StateStore: Send + 'static {
     #[doc(hidden)]
     fn peek_applied(&self) -> Option<AppliedTo> {
         None
+    }
+
+    /// Returns how the next write must be made, for a state with this many bytes of keys.
+    #[doc(hidden)]
+    fn next_write(&mut self, _key_bytes: u64) -> NextWrite {
+        NextWrite::Changes
     }
 
     /// Atomically writes changes, together with the log position that they lead to.

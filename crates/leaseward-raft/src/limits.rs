@@ -142,7 +142,11 @@ pub const REMEMBER_EACH: Duration = Duration::from_secs(5);
 /// Largest file of acknowledged indexes, in bytes. It holds one index per node.
 pub const RECALL_BYTES_MAX: usize = 64 << 10;
 
-/// Snapshots kept on disk.
+/// The most bytes of keys and history that a Raft node keeps in its state store. A larger state loads faster from a
+/// snapshot, and with less memory.
+pub(crate) const STORE_KEY_BYTES_MAX: u64 = 32 << 20;
+
+/// Snapshots kept on disk, unless it is low on space.
 pub const SNAPSHOTS_KEPT: usize = 2;
 
 /// The shortest time for which changes are gathered before they are written to the state store.

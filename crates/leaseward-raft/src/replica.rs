@@ -24,7 +24,7 @@ pub(crate) mod blobs;
 mod certificates;
 mod error;
 pub mod forward;
-mod health;
+pub(crate) mod health;
 pub(crate) mod housekeeping;
 mod leader_transfer;
 pub(crate) mod leasing;

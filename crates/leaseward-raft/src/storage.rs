@@ -1,5 +1,6 @@
 //! A voter's data directory: its identity, the write-ahead log, snapshots and the stored state.
 
+pub(crate) mod cache;
 pub mod identity;
 mod sled_files;
 pub mod sled_store;

@@ -45,12 +45,13 @@ use crate::service::ServiceAction;
 use crate::service::apply::apply_service;
 use crate::service::apply::rounds::apply_replica;
 use crate::session::apply::{acquire_opening, close_sessions, end_session, open_session};
+use crate::shares::{check_shares, has_shares};
 use crate::standby::apply::report_standby;
 use crate::state::{CAPABILITIES, State};
 use crate::timer::TimerCommand;
 use crate::timer::apply::apply_timer;
 use crate::timer::apply::stop::stop_run;
-use crate::tls::apply::change_tls;
+use crate::tls::apply::{change_tls, record_creator};
 use crate::token::{Revision, SessionId, Term};
 
 pub(crate) fn execute(state: &mut State, entry: &Entry, events: &mut Vec<Event>) -> Reply {
@@ -275,7 +276,9 @@ fn apply_as(
     state.check_publisher(principal, command)?;
 
     let opens_session = matches!(command.info(), CommandInfo { proposer: Proposer::Client(_), ttl_ms: Some(_), .. });
-    if opens_session && matches!(principal, Principal::Member(_) | Principal::Program(_)) {
+    if has_shares(state) {
+        check_shares(state, principal, command)?;
+    } else if opens_session && matches!(principal, Principal::Member(_) | Principal::Program(_)) {
         // Holders leave sessions for machines, and everyone else leaves some for holders.
         let max = SESSIONS_MAX - MACHINES_MAX * if state.grants(principal, &Permission::HoldSome) { 1 } else { 2 };
         if state.sessions.len() >= max {
@@ -296,6 +299,7 @@ fn apply_as(
         {
             state.sessions.set_opener(SessionId(state.revision().0), principal.clone());
         }
+        Command::Tls(change) => record_creator(state, principal, change),
         // It has no event of its own in which the principal could be shown.
         Command::Resync { .. } => events.extend(command.actions().into_iter().map(Event::Requested)),
         _ => {}

@@ -18,6 +18,7 @@ use crate::name::{LeaseName, MachineName, ServerName};
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::server::Placement;
+use crate::shares::has_shares;
 use crate::state::State;
 use crate::token::{FencingToken, SessionId, UnixMillis};
 
@@ -252,7 +253,16 @@ impl State {
         match (principal, lease.as_str().split_once('/')) {
             (Principal::Member(_), Some(("config-drain", slot))) => slot.parse::<u32>().is_ok(),
             (Principal::Member(member), Some(("remote", machine))) => member.as_str() == machine,
-            _ => self.grants(principal, &Permission::Hold(lease.clone())),
+            _ => self.grants(principal, &self.needs_to_acquire(lease)),
+        }
+    }
+
+    /// Holding one of the agents' leases would keep them from their work.
+    fn needs_to_acquire(&self, lease: &LeaseName) -> Permission {
+        if has_shares(self) && self.is_agent_lease(lease) {
+            Permission::Operate
+        } else {
+            Permission::Hold(lease.clone())
         }
     }
 
@@ -269,11 +279,11 @@ impl State {
     pub fn needs(&self, command: &Command) -> Vec<Permission> {
         match command {
             Command::OpenSession { .. } => vec![Permission::HoldSome],
-            Command::AcquireOpening { acquire, .. } => vec![Permission::Hold(acquire.lease.clone())],
+            Command::AcquireOpening { acquire, .. } => vec![self.needs_to_acquire(&acquire.lease)],
             // A session is renewed as a whole, so only a caller that could renew it may add to it.
             Command::Acquire(acquire) => {
                 let mut needs = self.needs_to_use(acquire.session);
-                needs.push(Permission::Hold(acquire.lease.clone()));
+                needs.push(self.needs_to_acquire(&acquire.lease));
                 needs
             }
             Command::Withdraw { lease, .. } | Command::Release { lease, .. } => vec![Permission::Hold(lease.clone())],

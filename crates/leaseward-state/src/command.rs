@@ -10,6 +10,7 @@ pub(crate) mod depth;
 pub(crate) mod info;
 mod kind;
 pub(crate) mod named;
+pub(crate) mod names;
 mod parts;
 
 use serde::{Deserialize, Serialize};

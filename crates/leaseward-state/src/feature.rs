@@ -235,3 +235,12 @@ pub const SET_PLACES: u32 = 30;
 
 /// From this level on, a write of keys may be fenced by a lease.
 pub(crate) const FENCED_KEYS: u32 = 30;
+
+/// From this level on, a node that is low on disk space has the history of keys swept without a write.
+pub(crate) const KEY_SWEEPS: u32 = 30;
+
+/// From this level on, every client leaves sessions and leases for machines, and a token leaves some for other tokens.
+pub(crate) const CLIENT_SHARES: u32 = 30;
+
+/// From this level on, the state records who created a join token, and a CA rotation ends the unused ones.
+pub(crate) const JOIN_TOKEN_CREATORS: u32 = 30;

@@ -6,6 +6,7 @@ pub use crate::access::sign_in::{SignInCommand, SignInSecret, SignInStep};
 pub use crate::code::{CodedError, is_temporary_rejection};
 pub use crate::command::depth::is_decodable;
 pub use crate::command::named::{create_key_token, create_token, is_key_traffic};
+pub use crate::command::names::check_names;
 pub use crate::config::extension::SetExtension;
 pub use crate::config::inputs::poll::{InputsPoll, InputsView};
 pub use crate::config::inputs::{InputReads, KeysFault, MachineInput, PlacedInput, TableReads, TemplateInputs};
@@ -51,6 +52,7 @@ pub use crate::service::replication::command::{DutyResult, ReplicaAction, Replic
 pub use crate::service::replication::poll::{Repeat, ReplicaOrder, ReplicaPoll, ReplicaView};
 pub use crate::service::replication::{Duty, HostRun, Position, Primary, ReplicaRecord, Replication, Switchover};
 pub use crate::service::spec::{ReplicaHook, ServiceExtension};
+pub use crate::shares::Pool;
 pub use crate::standby::command::ReportStandby;
 pub use crate::standby::poll::{PreferencePoll, StandbyOrder, StandbyPoll, check_orders};
 pub use crate::standby::query::{Standby, check_result};

@@ -115,11 +115,33 @@ pub(crate) struct Leases {
     bounds: Single<LeaseBounds>,
     /// The leases that each session waits for. Not stored: it follows from the waiters.
     waits: OrdMap<SessionId, OrdSet<LeaseName>>,
+    /// The length of all queues together. Not stored either.
+    waiter_count: usize,
 }
 
 impl Leases {
     pub(crate) fn len(&self) -> usize {
         self.all.len()
+    }
+
+    pub(crate) fn waiter_count(&self) -> usize {
+        self.waiter_count
+    }
+
+    /// Returns how many queue entries a session has. It may wait for one lease under several holder names.
+    pub(crate) fn waiters_of(&self, session: SessionId) -> usize {
+        let awaited = self.awaited_by(session).into_iter().flatten().filter_map(|name| self.all.get(name));
+        awaited.flat_map(|lease| &lease.waiters).filter(|waiter| waiter.session == session).count()
+    }
+
+    fn store(&mut self, name: &LeaseName, lease: Lease) {
+        self.waiter_count += lease.waiters.len();
+        self.waiter_count -= self.all.get(name).map_or(0, |old| old.waiters.len());
+        self.all.insert(name.clone(), Arc::new(lease));
+    }
+
+    fn count_waiters(&self) -> usize {
+        self.all.iter().map(|(_, lease)| lease.waiters.len()).sum()
     }
 
     pub(crate) fn awaited_by(&self, session: SessionId) -> Option<&OrdSet<LeaseName>> {
@@ -132,7 +154,7 @@ impl Leases {
 
     /// Frees the lease of a server or a service, which has no waiters. The caller has proof that its holder stopped.
     pub(crate) fn free(&mut self, name: &LeaseName) {
-        self.all.remove(name);
+        self.waiter_count -= self.all.remove(name).map_or(0, |old| old.waiters.len());
     }
 
     fn index_waiters(&self) -> OrdMap<SessionId, OrdSet<LeaseName>> {

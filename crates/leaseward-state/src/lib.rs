@@ -59,6 +59,7 @@ mod seeded;
 pub mod server;
 pub mod service;
 pub mod session;
+mod shares;
 mod standby;
 pub mod state;
 mod table;

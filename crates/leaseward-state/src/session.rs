@@ -64,7 +64,7 @@ pub enum SessionEnd {
     Ended,
     /// It was not renewed in time.
     Expired,
-    /// A new incarnation of its machine opened another one.
+    /// A new incarnation of its machine opened another one, or it was one of very many whose token was revoked.
     Superseded,
     /// Its client stopped renewing it after its last lease ended, so nothing was lost.
     Idle,
@@ -108,6 +108,10 @@ impl Sessions {
         newer: &'a Self,
     ) -> impl Iterator<Item = DiffItem<'a, 'a, SessionId, Arc<Session>>> {
         self.all.diff(&newer.all)
+    }
+
+    pub(crate) fn openers(&self) -> impl Iterator<Item = (SessionId, &Principal)> {
+        self.openers.iter().map(|(id, opener)| (*id, &**opener))
     }
 
     pub(crate) fn set_opener(&mut self, id: SessionId, opener: Principal) {

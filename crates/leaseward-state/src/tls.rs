@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The state holds no private key and no token secret. Certificates are opaque bytes here.
 //! - The [`TlsMode`] only rises.
-//! - A join token enrols one key. A revoked key stays revoked.
+//! - A join token enrols one key. A revoked key stays revoked. No unused join token outlives a CA rotation.
 //! - A new CA issues certificates only after every machine trusts it, and the old one is dropped only after every
 //!   machine has a certificate from the new one.
 
@@ -17,6 +17,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Digest;
+use crate::doc::document;
+use crate::feature::JOIN_TOKEN_CREATORS;
 use crate::name::{MachineName, TokenName};
 use crate::refusal::Refusal;
 use crate::table::{Single, Table};
@@ -252,10 +254,19 @@ impl fmt::Display for TlsMode {
     }
 }
 
+document! {
+    /// The origin of a join token.
+    struct JoinTokenOrigin {
+        /// The access token that created it.
+        creator: Option<TokenName> = since JOIN_TOKEN_CREATORS,
+    }
+}
+
 /// The TLS part of the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Certificates {
     current: Single<TlsState>,
     /// By the hash of the public key.
     enrolments: Table<Digest, Arc<Enrolment>>,
+    origins: Table<TokenName, Arc<JoinTokenOrigin>>,
 }

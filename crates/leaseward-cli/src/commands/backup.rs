@@ -179,6 +179,8 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
                 ),
             }
 
+            note!("tokens and certificates that were revoked after the backup are valid again: revoke them again");
+
             if Hosting::of(&to) == Hosting::Embedded {
                 note!("next: {START_PROGRAM}");
                 return Ok(());

@@ -10,7 +10,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use leaseward_http::access::{hash, spell};
-use leaseward_http::model::{CreateJoinToken, CreateToken, JoinToken, RevokeToken, StatusReport, TlsStatus, Token};
+use leaseward_http::model::{
+    CreateJoinToken, CreateToken, JoinToken, RevokeToken, StatusReport, TlsStatus, Token, TokenDetails,
+};
 use leaseward_raft::tls::internal::client_certificate;
 use leaseward_raft::tls::tokens::{Invitation, Secret};
 use leaseward_state::config::Digest;
@@ -34,6 +36,7 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
                 column("ROLE", |token| field(token, "role")),
                 column("UNTIL", |token| field(token, "until")),
                 column("USED BY", |token| field(token, "used_by")),
+                column("BY", |token| field(token, "by")),
             ];
             session
                 .show(|| async {
@@ -68,24 +71,45 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
             note!("✓ join token {name} is revoked");
             Ok(())
         }
-        TokenCommand::Revoke { name, join: false } => {
-            let route = Route::token(&name)?;
-            let tokens: Value = session.api.list("/v1/tokens").await?;
-            let is_last =
-                tokens["items"].as_array().is_some_and(|items| matches!(&items[..], [only] if only["name"] == *name));
-            session.confirm(&match is_last {
-                true => {
-                    format!("{name} is the last token: without it, clients that can reach the API may get full access.")
-                }
-                false => format!("This revokes token {name}. Requests that use it will be rejected."),
-            })?;
-
-            let request = RevokeToken { by: current_user() };
-            session.api.call::<Value>(Method::DELETE, route, Some(&request)).await?;
-            note!("✓ token {name} is revoked");
-            Ok(())
-        }
+        TokenCommand::Revoke { name, join: false } => revoke(session, &name).await,
     }
+}
+
+async fn revoke(session: &Session, name: &str) -> Result<(), Diagnostic> {
+    let route = Route::token(name)?;
+    let tokens: Value = session.api.list("/v1/tokens").await?;
+    let is_last = tokens["items"].as_array().is_some_and(|items| matches!(&items[..], [only] if only["name"] == name));
+    // An earlier release has no such route.
+    let details: Option<TokenDetails> = session.api.get(Route::token(name)?).await.ok();
+    let mut question = match is_last {
+        true => format!("{name} is the last token: without it, clients that can reach the API may get full access."),
+        false => format!("This revokes token {name}. Requests that use it will be rejected."),
+    };
+    if let Some(sets) = details.as_ref().map(|details| &details.key_sets).filter(|sets| !sets.is_empty()) {
+        question += &format!(" The templates of these config sets lose their keys: {}.", sets.join(", "));
+    }
+    session.confirm(&question)?;
+
+    let request = RevokeToken { by: current_user() };
+    session.api.call::<Value>(Method::DELETE, route, Some(&request)).await?;
+    note!("✓ token {name} is revoked");
+    details.iter().flat_map(follow_ups).for_each(|text| note!("  {text}"));
+    Ok(())
+}
+
+/// Lists what a revoked token leaves behind, each with the command that deals with it.
+fn follow_ups(details: &TokenDetails) -> Vec<String> {
+    let tokens = details.tokens.iter().filter(|token| !token.over).map(|Token { name, roles, .. }| {
+        format!("it created token {name} ({}), which still works: leaseward token revoke {name}", roles.join(", "))
+    });
+    let join_tokens = details.join_tokens.iter().map(|JoinToken { name, role, until, used_by, .. }| match used_by {
+        Some(machine) => format!("its join token {name} enrolled the {role} {machine}: leaseward cert ls"),
+        None => format!(
+            "it created join token {name}, which enrols a {role} until {until}: leaseward token revoke {name} --join"
+        ),
+    });
+    let sets = details.key_sets.iter().map(|set| format!("config/{set} can read no keys until it is published again"));
+    tokens.chain(join_tokens).chain(sets).collect()
 }
 
 fn token_name(name: &str) -> Result<TokenName, Diagnostic> {

@@ -88,6 +88,7 @@ kinds! {
     DATABASE_UNUSABLE = "database_unusable", Warning, degrades: true, after: 15;
     DATABASE_AT_RISK = "database_at_risk", Warning, degrades: false, after: 60;
     DISK_FULL = "disk_full", Warning, degrades: true, after: 15;
+    DISK_LOW = "disk_low", Warning, degrades: true, after: 15;
     DISK_SLOW = "disk_slow", Warning, degrades: true, after: 15;
     CONTENT_MISSING = "content_missing", Warning, degrades: true, after: 300;
     CLOCK_OFFSET = "clock_offset", Warning, degrades: false, after: 60;
@@ -106,12 +107,14 @@ kinds! {
     TIMER_OVERDUE = "timer_overdue", Warning, degrades: true, after: 60;
     KEYS_IMPORTING = "keys_importing", Warning, degrades: true, after: 300;
     KEYS_NEAR_QUOTA = "keys_near_quota", Warning, degrades: true, after: 15;
+    CLIENTS_NEAR_LIMIT = "clients_near_limit", Warning, degrades: true, after: 15;
     KEY_LEASES_NEAR_LIMIT = "key_leases_near_limit", Warning, degrades: true, after: 15;
     ETCD_NEAR_LIMIT = "etcd_near_limit", Warning, degrades: true, after: 15;
     RESTORE_WAIT = "restore_wait", Warning, degrades: true, after: 60;
     BACKUP_MISSING = "backup_missing", Warning, degrades: false, after: 60;
     BACKUP_FAILED = "backup_failed", Warning, degrades: false, after: 300;
     BACKUP_NOT_COPIED = "backup_not_copied", Warning, degrades: false, after: 300;
+    TOKEN_EXPIRING = "token_expiring", Warning, degrades: false, after: 2;
     CERTIFICATE_EXPIRING = "certificate_expiring", Warning, degrades: false, after: 2;
     RECEIVER_FAILING = "receiver_failing", Warning, degrades: false, after: 60;
     RECEIVER_UNUSABLE = "receiver_unusable", Warning, degrades: false, after: 15;

@@ -64,6 +64,10 @@ fn node_problems(survey: &Survey, node: &SurveyedNode) -> Vec<Problem> {
         let text = format!("voter {name} may be missing config content: {description}");
         problems.push(coded(kinds::CONTENT_MISSING, Code::ContentMissing.as_str(), text));
     }
+    if let Some(sizes) = response.health.low_disk.as_ref().filter(|_| !response.is_disk_full) {
+        let text = format!("the disk of node {name} is low on space: {sizes} ({})", Code::DiskFull);
+        problems.push(coded(kinds::DISK_LOW, Code::DiskFull.as_str(), text));
+    }
     if let Some(reason) = &response.health.slow_disk {
         let text =
             format!("the disk of node {name} is slow or stalled: {reason}; check that disk ({})", Code::DiskSlow);

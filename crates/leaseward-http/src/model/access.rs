@@ -23,6 +23,20 @@ pub struct Token {
     pub made: Time,
 }
 
+/// An access token, with what outlasts it or depends on it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct TokenDetails {
+    /// The token.
+    pub token: Token,
+    /// The access tokens that it created. They stay valid when it is revoked.
+    pub tokens: Vec<Token>,
+    /// The join tokens that it created. They stay valid too.
+    pub join_tokens: Vec<super::JoinToken>,
+    /// The config sets whose templates read keys by its rights, which end when it is revoked.
+    pub key_sets: Vec<String>,
+}
+
 /// A page of access tokens, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenList {

@@ -150,6 +150,9 @@ pub struct JoinToken {
     pub until: Time,
     /// The machine that used it.
     pub used_by: Option<String>,
+    /// The access token that created it, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
 }
 
 /// A page of join tokens, sorted by name.

@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::tls::{self, TlsChange};
-use leaseward_state::{TokenName, UnixMillis};
+use leaseward_state::{State as ClusterState, TokenName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -22,13 +22,14 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(create, revoke))
 }
 
-fn token_view((name, token): (&TokenName, &tls::JoinToken)) -> JoinToken {
+pub(super) fn token_view(state: &ClusterState, name: &TokenName, token: &tls::JoinToken) -> JoinToken {
     JoinToken {
         name: name.to_string(),
         role: token.role.to_string(),
         machine: token.machine.as_ref().map(ToString::to_string),
         until: token.until.into(),
         used_by: token.used_by.as_ref().map(|user| user.name.to_string()),
+        by: state.join_token_creator(name).map(ToString::to_string),
     }
 }
 
@@ -42,7 +43,7 @@ async fn list(
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.tls().join_tokens.iter().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (tokens, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items = tokens.into_iter().map(token_view).collect();
+    let items = tokens.into_iter().map(|(name, token)| token_view(&page.state, name, token)).collect();
     Ok(At(page.revision, Json(JoinTokenList { revision: page.revision.into(), items, next_page })))
 }
 
@@ -70,11 +71,8 @@ async fn create(
         until: UnixMillis(wall_millis().saturating_add(body.ttl.unwrap_or(JOIN_TOKEN_TTL.into()).millis())),
         used_by: None,
     };
-    let created = token_view((&token_name, &token));
-    Ok(At(
-        commit(&api, &write, TlsChange::JoinToken(token_name, Some(token))).await?,
-        (StatusCode::CREATED, Json(created)),
-    ))
+    let revision = commit(&api, &write, TlsChange::JoinToken(token_name.clone(), Some(token.clone()))).await?;
+    Ok(At(revision, (StatusCode::CREATED, Json(token_view(&api.local_state(), &token_name, &token)))))
 }
 
 /// Revokes a join token.

@@ -11,15 +11,16 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::extract::{Body, Freshness, NoParams, OptionalBody, Params, Write, digest, name};
-use crate::model::{CreateToken, RevokeToken, Token, TokenList};
+use crate::extract::{Body, Freshness, NoParams, OptionalBody, Params, Write, digest, name, not_found};
+use crate::model::{CreateToken, RevokeToken, Token, TokenDetails, TokenList};
 use crate::page::Page;
 use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::ListParams;
+use crate::routes::join_tokens;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(list)).routes(routes!(create, revoke))
+    OpenApiRouter::new().routes(routes!(list)).routes(routes!(get, create, revoke))
 }
 
 fn token_view(state: &ClusterState, name: &TokenName, token: &AccessToken) -> Token {
@@ -48,6 +49,32 @@ async fn list(
     let (tokens, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items = tokens.into_iter().map(|(name, token)| token_view(&page.state, name, token)).collect();
     Ok(At(page.revision, Json(TokenList { revision: page.revision.into(), on: access.is_on(), items, next_page })))
+}
+
+/// Returns an access token, with what it has created.
+#[utoipa::path(
+    get, path = "/v1/tokens/{name}", params(("name" = String, Path)), responses((status = 200, body = TokenDetails))
+)]
+async fn get(
+    State(api): State<Api>,
+    fresh: Freshness,
+    Path(token): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+) -> Result<At<Json<TokenDetails>>, Fault> {
+    let (name, state): (TokenName, _) = (name(&token)?, api.read(&fresh).await?);
+    let token = state.access().tokens.get(&name).ok_or_else(|| not_found("token", &name))?;
+
+    // An author is the token's name, which follows the user's name if the client gave one.
+    let is_author = |by: &str| by == name.as_str() || by.ends_with(&format!(" ({name})"));
+    let tokens = state.access().tokens.iter().filter(|(other, token)| **other != name && is_author(&token.by));
+    let join_tokens = state.tls().join_tokens.iter().filter(|(join, _)| state.join_token_creator(join) == Some(&name));
+    let details = TokenDetails {
+        token: token_view(&state, &name, token),
+        tokens: tokens.map(|(name, token)| token_view(&state, name, token)).collect(),
+        join_tokens: join_tokens.map(|(name, token)| join_tokens::token_view(&state, name, token)).collect(),
+        key_sets: state.sets_reading_keys_as(&name).map(ToString::to_string).collect(),
+    };
+    Ok(At(state.revision(), Json(details)))
 }
 
 /// Creates an access token.

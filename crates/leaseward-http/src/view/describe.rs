@@ -155,7 +155,9 @@ fn describe_session(event: &Event) -> (String, Value) {
                 SessionEnd::Ended => ("ended", "ended by its owner"),
                 SessionEnd::Expired => ("expired", "not renewed in time"),
                 SessionEnd::Idle => ("idle", "closed after its last lease ended"),
-                SessionEnd::Superseded => ("superseded", "superseded after its agent restarted"),
+                SessionEnd::Superseded => {
+                    ("superseded", "ended early, because its agent restarted or its token was revoked")
+                }
             };
             let text = format!("session {session} of {}: {text}", owner(session_owner));
             (text, json!({ "event": "ended", "owner": session_owner.name(), "why": label }))

@@ -277,6 +277,15 @@ impl LogStore {
         self.load_all(self.find((Bound::Included(first), Bound::Unbounded), usize::MAX))
     }
 
+    /// Returns some of the next entries from this index on that are known to be committed.
+    pub(crate) async fn committed_from(&self, first: u64) -> Result<Vec<RaftEntry>, Failure> {
+        let committed = self.lock().committed;
+        match committed.filter(|committed| committed.index >= first) {
+            Some(last) => self.read((Bound::Included(first), Bound::Included(last.index)), 4 * BATCH_BYTES_MAX).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Index> {
         self.index.lock().expect("lock is not poisoned")
     }

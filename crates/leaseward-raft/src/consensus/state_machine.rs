@@ -331,7 +331,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), Failure> {
         // Read the whole file before adopting it, so that a corrupt snapshot never displaces a good one.
         let (snapshots, path) = (self.snapshots.clone(), snapshot.path.clone());
-        let read = background::blocking(move || snapshots.read(&path)).await;
+        let read = background::blocking(move || match snapshots.swap_received(None) {
+            Some((received, head, state)) if received == path => Ok((head, state)),
+            _ => snapshots.read(&path),
+        });
+        let read = read.await;
         let read = read.map_err(|error| failure(ErrorVerb::Read, &error))?;
         let (head, state) = read.map_err(|error| failure(ErrorVerb::Read, &error))?;
         let (snapshots, applied) = (self.snapshots.clone(), head.applied.clone());

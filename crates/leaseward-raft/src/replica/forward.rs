@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leaseward_os::internal::Backoff;
-use leaseward_state::internal::{CodedError, is_decodable, is_key_traffic};
+use leaseward_state::internal::{CodedError, check_names, is_decodable, is_key_traffic};
 use leaseward_state::limits::ANSWERS_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
 use leaseward_state::{Code, Command, Request, RequestKey, Revision, Term};
@@ -190,9 +190,7 @@ impl Forwarder {
         if self.health.divergence().is_some() {
             return Err(NotCommitted::NoLeader);
         }
-        if self.health.is_disk_full() {
-            return Err(CodedError::new(Code::DiskFull, "the leader's disk is nearly full").into());
-        }
+        self.health.disk().space().admit(&request.command)?;
         if let Some(database) = self.node.database() {
             caps::check(&request.command, database)?;
         }
@@ -256,6 +254,7 @@ impl Forwarder {
             let reason = "the command is nested too deeply; a transaction cannot contain another one";
             return Err(CodedError::new(Code::LimitReached, reason).into());
         }
+        check_names(&request.command).map_err(|bad| CodedError::new(Code::Invalid, bad.to_string()))?;
         if request.command.is_internal() {
             return Err(CodedError::new(Code::OutdatedView, "only the leader can propose an internal command").into());
         }

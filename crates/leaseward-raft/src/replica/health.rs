@@ -1,8 +1,10 @@
 //! [`Health`]: whether this node is starting, quarantined, diverged, superseded, or has trouble with its disk.
 
+pub(crate) mod credentials;
 mod disk;
 pub(super) mod divergence;
 pub(super) mod marker;
+pub(crate) mod space;
 pub(super) mod superseded;
 
 use std::sync::atomic::Ordering;
@@ -18,11 +20,12 @@ use crate::consensus::state_digest::DigestHistory;
 use crate::limits::DISK_STALLED_AFTER;
 use crate::net::wire::NodeStatus;
 use crate::replica::blobs::Content;
-use crate::replica::health::disk::DiskWatch;
+pub(crate) use crate::replica::health::disk::DiskWatch;
 use crate::replica::health::marker::Divergence;
 use crate::replica::health::superseded::EarlierCallers;
 use crate::replica::local::LocalNode;
 use crate::replica::view::NodeView;
+use crate::storage::cache::Cache;
 
 /// Whether this node may serve.
 pub(crate) struct Health {
@@ -33,6 +36,7 @@ pub(crate) struct Health {
     /// What the layers above report about their own work.
     reported: Mutex<NodeHealth>,
     pub(crate) earlier_callers: EarlierCallers,
+    pub(crate) credentials: credentials::CredentialLog,
     pub(crate) outgoing: Outgoing,
     /// Why the leader's latest snapshot could not be stored.
     pub(crate) incoming_failure: Mutex<Option<String>>,
@@ -49,9 +53,10 @@ impl Health {
         content: Arc<Content>,
         digests: DigestHistory,
         divergence: Option<Divergence>,
+        cache: Option<Cache>,
     ) -> Self {
         let (quarantined, core_started, reported, earlier_callers, outgoing, incoming_failure) = Default::default();
-        let disk = DiskWatch::new(node.settings().data.clone(), node.settings().free_bytes_min);
+        let disk = DiskWatch::new(node.settings().data.clone(), node.settings().free_bytes_min, cache);
         let divergence = watch::Sender::new(divergence);
         Self {
             quarantined,
@@ -60,6 +65,7 @@ impl Health {
             disk,
             reported,
             earlier_callers,
+            credentials: credentials::CredentialLog::default(),
             outgoing,
             incoming_failure,
             core_started,
@@ -159,6 +165,8 @@ impl Health {
     pub(crate) fn local(&self) -> NodeHealth {
         NodeHealth {
             slow_disk: self.slow_disk(),
+            low_disk: self.disk.space().warning(),
+            used_tokens: self.credentials.used(),
             failed_transfers: self.outgoing.failures(),
             transfers: self.outgoing.progress(),
             reached: self.node.links().round_trips().into_keys().collect(),

@@ -1,6 +1,8 @@
 //! Periodic maintenance: watches the consensus core, takes and verifies snapshots, purges the log and checks free disk
 //! space.
 
+mod space_keeper;
+
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -8,9 +10,11 @@ use leaseward_state::Code;
 use tokio::time::{Instant, interval};
 use tracing::warn;
 
+use self::space_keeper::SpaceKeeper;
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, SNAPSHOT_VERIFY_INTERVAL};
 use crate::net::internal::prefetch;
+use crate::replica::forward::Forwarder;
 use crate::replica::health::Health;
 use crate::replica::leader_transfer::LeaderTransfer;
 use crate::replica::local::LocalNode;
@@ -20,6 +24,9 @@ use crate::replica::view::{Core, NodeView};
 use crate::runtime::background;
 use crate::storage::snapshot::Snapshots;
 use crate::types::{NodeId, Raft};
+
+/// The time after which a snapshot that has not appeared is requested again.
+const TRIGGER_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reports a fatal error when the consensus core has failed, because its metrics would still look healthy.
 pub(crate) async fn watchdog(raft: Raft, fatal: crate::settings::Fatal) {
@@ -41,6 +48,7 @@ pub(crate) async fn run(
     view: Weak<NodeView>,
     health: Weak<Health>,
     members: Weak<Members>,
+    forwarder: Weak<Forwarder>,
     snapshots: Snapshots,
     outgoing: Outgoing,
 ) {
@@ -50,11 +58,13 @@ pub(crate) async fn run(
     // snapshots.
     let mut behind = 0;
     let mut counted = 0;
+    let mut triggered: Option<Instant> = None;
     let mut snapshot_bytes = 0;
     // The indexes up to which the log may be purged, and has been.
     let (mut purgeable, mut purged) = (0, 0);
     let mut persister = PeerAckPersister::default();
     let mut leader_transfer = LeaderTransfer::default();
+    let mut space_keeper = SpaceKeeper::default();
     // The start has read only the head of the snapshot, so the first verification is due soon.
     let (mut verified, mut is_verified) = (Instant::now(), false);
 
@@ -79,7 +89,7 @@ pub(crate) async fn run(
         counted = appended;
         if snapshot_index != Some(snapshot) {
             snapshot_index = Some(snapshot);
-            behind = log.bytes_after(snapshot);
+            (behind, triggered) = (log.bytes_after(snapshot), None);
             let files = snapshots.clone();
             let newest = background::blocking(move || files.newest_head().ok().flatten()).await;
             snapshot_bytes = newest.ok().flatten().map_or(0, |(file, _)| file.size);
@@ -87,10 +97,16 @@ pub(crate) async fn run(
             purgeable = too_large.max(snapshot.saturating_sub(ENTRIES_KEPT)).min(snapshot);
         }
 
+        let space = space_keeper.check(&view, health.disk(), snapshot, snapshot_bytes, behind).await;
+        if space.is_tight() {
+            purgeable = snapshot;
+            space_keeper.sweep_keys(&view, &forwarder);
+        }
+
         if purgeable > purged {
             let positions = view.positions(core);
             let needed = outgoing.retain_after(&view.caught_up(core), &positions);
-            let needed = needed.filter(|_| !health.is_disk_full()).map(|needed| {
+            let needed = needed.filter(|_| !space.is_short()).map(|needed| {
                 // A follower that lags further needs a new snapshot, and must not fill the disk.
                 let max_bytes = HELD_FOR_SNAPSHOTS * snapshot_bytes.max(node.settings().log_bytes_kept);
                 needed.max(log.index_before(max_bytes).unwrap_or(0))
@@ -102,9 +118,11 @@ pub(crate) async fn run(
             }
         }
 
-        let min_bytes = node.settings().snapshot_after_bytes;
-        if is_due(behind, min_bytes, snapshot_bytes, |more| health.disk().has_space_for(snapshot_bytes + more)) {
-            behind = 0;
+        // The core ignores the trigger while it writes a snapshot.
+        if triggered.is_none_or(|at| at.elapsed() > TRIGGER_INTERVAL)
+            && space.is_snapshot_due(node.settings().snapshot_after_bytes)
+        {
+            triggered = Some(Instant::now());
             raft.trigger().snapshot().await.ok();
         }
 
@@ -126,14 +144,6 @@ async fn rebuild_if_damaged(snapshots: Snapshots, raft: &Raft, index: u64) {
         warn!(%error, "{}: writing a new snapshot from memory; check this node's disk", Code::CorruptData);
         raft.trigger().snapshot().await.ok();
     }
-}
-
-/// Returns whether a snapshot is due after `behind` bytes of log. A large state waits for more, because writing it must
-/// not cost more than the log, and loading it is slow too. But the log cannot shrink without a snapshot, so one is
-/// taken before space runs out. `has_space` says whether a snapshot and that many more bytes of log fit.
-fn is_due(behind: u64, min_bytes: u64, snapshot_bytes: u64, has_space: impl Fn(u64) -> bool) -> bool {
-    let due = min_bytes.max(snapshot_bytes / 2);
-    behind > min_bytes && has_space(0) && (behind > due || !has_space(due - behind))
 }
 
 /// Periodically persists the peers' acknowledged indexes and sends them to the voters, if they have changed.
@@ -159,27 +169,5 @@ impl PeerAckPersister {
         if let Ok(Err(error)) = persisted {
             warn!(%error, "cannot persist the peers' acknowledged log indexes");
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_large_state_is_written_less_often() {
-        for (snapshot_bytes, due) in [(0, 16), (20, 16), (200, 100)] {
-            assert!(!is_due(due, 16, snapshot_bytes, |_| true), "{snapshot_bytes}");
-            assert!(is_due(due + 1, 16, snapshot_bytes, |_| true), "{snapshot_bytes}");
-        }
-    }
-
-    #[test]
-    fn snapshot_is_taken_early_on_low_space_but_never_without_space() {
-        let free = |free| move |more| more <= free;
-        assert!(!is_due(40, 16, 200, free(60)), "there will be space when 100 are behind");
-        assert!(is_due(40, 16, 200, free(59)));
-        assert!(!is_due(16, 16, 200, free(59)), "hardly anything is behind");
-        assert!(!is_due(1_000, 16, 200, |_| false));
     }
 }

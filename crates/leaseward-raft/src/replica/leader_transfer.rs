@@ -2,6 +2,7 @@
 //!
 //! - A leader whose disk is nearly full refuses even its own proposals, so no session would expire and no server would
 //!   be placed.
+//! - A leader without room for more keys refuses them. It transfers to a voter that has room.
 //! - A leader whose disk is slow makes every commit slow. It transfers only if the faster followers are a quorum,
 //!   because the next leader would otherwise wait for a slow disk too.
 //! - A witness is far from every agent, and may be small. It keeps leading while the other voters cannot reach each
@@ -44,6 +45,13 @@ impl LeaderTransfer {
                     info!(to, "transferred leadership because this node's disk is nearly full");
                 }
             })
+        } else if health.disk().space().is_short() {
+            spawn(async move {
+                let better = members.better_leaders(|report| report.low_disk.is_none()).await;
+                if let Ok(to) = members.offer_leadership(|id| better.contains(&id)).await {
+                    info!(to, "transferred leadership because this node's disk has no room for more keys");
+                }
+            })
         } else if let Some(faster) = faster_quorum(view) {
             spawn(async move {
                 if let Ok(to) = members.offer_leadership(|id| faster.contains(&id)).await {
@@ -53,7 +61,7 @@ impl LeaderTransfer {
         } else if is_witness(view) && leading_since.elapsed() > STEPS_ASIDE_EACH {
             // The wait lets every session recover from the election that this node has won.
             spawn(async move {
-                let better = members.better_leaders().await;
+                let better = members.better_leaders(|_| true).await;
                 if let Ok(to) = members.offer_leadership(|id| better.contains(&id)).await {
                     info!(to, "transferred leadership because this node is a witness");
                 }

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use leaseward_state::{Code, Generation, State};
+use openraft::StorageError;
+use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -22,6 +24,7 @@ use crate::rules::{Rule, broken};
 use crate::runtime::disk::{Disk, RealDisk};
 use crate::runtime::{background, private};
 use crate::settings::Settings;
+use crate::storage::cache::Cache;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::sled_store::SledStore;
 use crate::storage::snapshot::{SnapshotError, SnapshotHead, Snapshots};
@@ -38,15 +41,19 @@ pub(crate) struct Opened {
     pub(crate) membership: Membership,
     /// The index of an entry as of which that membership applied.
     pub(crate) membership_as_of: u64,
+    /// The state store, if it may be deleted.
+    pub(crate) cache: Option<Cache>,
 }
 
 /// Opens all stores. Also returns the receiver of the published states, and the thread that persists them.
+/// `runs_raft` says that the snapshot and the log will stay complete, so that the node can do without its state store.
 pub(crate) async fn stores(
     settings: &Settings,
     data: &DataDir,
     identity: &Identity,
     snapshots: &Snapshots,
     last_ack: LastLeaderAck,
+    runs_raft: bool,
 ) -> Result<(Opened, watch::Receiver<Published>, Option<JoinHandle<()>>), StartError> {
     let (wal_dir, state_dir) = (data.join("wal"), data.join("state"));
     // Other users could otherwise hold sled's lock, and read tokens' hashes and servers' environments.
@@ -54,7 +61,7 @@ pub(crate) async fn stores(
     let (identity, snapshots) = (identity.clone(), snapshots.clone());
     let (segment_bytes, feature_level, fatal) =
         (settings.segment_bytes, settings.feature_level, settings.fatal.clone());
-    let own_info = settings.node_info();
+    let (own_info, free_bytes_min) = (settings.node_info(), settings.free_bytes_min);
     let open = move || {
         let io = |context: &str| {
             let context = context.to_owned();
@@ -71,7 +78,12 @@ pub(crate) async fn stores(
         let writer = Writer::start(wal, disk, segment_bytes, fatal).map_err(io("cannot start the log writer"))?;
         let log = LogStore::new(writer, recovered).with_word(last_ack);
 
-        let mut store = state_store(&state_dir).map_err(io("cannot open the state store"))?;
+        let cache = (runs_raft && !is_simulated()).then(|| Cache::open(&state_dir, snapshots.clone(), purged));
+        let cache = cache.transpose().map_err(io("cannot open the state store"))?;
+        let mut store = match &cache {
+            Some(cache) => Box::new(cache.clone()),
+            None => state_store(&state_dir).map_err(io("cannot open the state store"))?,
+        };
         let (stored, current, newest) =
             load_states(store.as_mut(), &snapshots, purged).map_err(io("cannot read the snapshots"))?;
         let installed = newest.as_ref().and_then(|(applied, _)| applied.position);
@@ -100,6 +112,10 @@ pub(crate) async fn stores(
             });
         }
 
+        // The first write to the log may need a new segment.
+        let is_full = || rustix::fs::statvfs(&wal_dir).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < free_bytes_min);
+        cache.as_ref().filter(|_| is_full()).inspect(|cache| cache.free_space());
+
         // The stored state may lag behind the log, and the log behind a snapshot.
         let in_log = in_log.filter(|(index, _)| applied.position.is_none_or(|at| at.index < *index));
         let (membership, membership_as_of) =
@@ -109,11 +125,12 @@ pub(crate) async fn stores(
         if !is_kept {
             machine.keep_whole();
         }
-        Ok((Opened { log, machine, membership, membership_as_of }, in_log, installed, published, store_thread))
+        let opened = Opened { log, machine, membership, membership_as_of, cache };
+        Ok((opened, in_log, (installed, is_kept), published, store_thread))
     };
 
     let opened = background::blocking(open).await.map_err(|error| StartError::Core(error.to_string()))?;
-    let (mut opened, in_log, installed, published, store_thread) = opened?;
+    let (mut opened, in_log, (installed, is_kept), published, store_thread) = opened?;
     if let Some(position) = installed {
         opened.log.begin_after(position).await.map_err(|error| StartError::Core(error.to_string()))?;
     }
@@ -122,7 +139,31 @@ pub(crate) async fn stores(
     {
         (opened.membership, opened.membership_as_of) = (newer, index);
     }
+    if opened.cache.is_some() && !is_kept {
+        replay(&mut opened).await.map_err(|error| StartError::Core(error.to_string()))?;
+    }
     Ok((opened, published, store_thread))
+}
+
+/// Applies the committed entries before the node serves. A snapshot can be old, and would authenticate callers by tokens
+/// that were revoked since.
+async fn replay(Opened { log, machine, .. }: &mut Opened) -> Result<(), StorageError<NodeId>> {
+    loop {
+        let first = machine.applied_state().await?.0.map_or(0, |applied| applied.index + 1);
+        let entries = log.committed_from(first).await?;
+        if entries.first().is_none_or(|entry| entry.log_id.index != first) {
+            return Ok(());
+        }
+        machine.apply(entries).await?;
+    }
+}
+
+/// A simulated host keeps its state store in memory.
+fn is_simulated() -> bool {
+    #[cfg(feature = "simulation")]
+    return crate::runtime::simulation::host().is_some();
+    #[cfg(not(feature = "simulation"))]
+    false
 }
 
 fn log_disk(dir: &Path) -> io::Result<Arc<dyn Disk>> {

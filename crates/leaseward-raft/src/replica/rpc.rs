@@ -152,11 +152,13 @@ impl Serve for Server {
 
     async fn admit(&self, caller: &Caller, hello: &Hello) -> Result<(), TlsError> {
         let server = self.0.upgrade().ok_or_else(|| TlsError::new(Code::Unavailable, "the node is shutting down"))?;
-        Box::pin(server.admit_caller(caller, hello)).await
+        Box::pin(server.admit_caller(caller, hello)).await.inspect_err(|error| server.log_refusal(caller, error))
     }
 
     fn still_admits(&self, caller: &Caller) -> bool {
-        self.0.upgrade().is_none_or(|server| server.identify(caller).is_ok())
+        self.0
+            .upgrade()
+            .is_none_or(|server| server.identify(caller).inspect_err(|error| server.log_refusal(caller, error)).is_ok())
     }
 
     fn hears(&self, hello: &Hello) -> bool {

@@ -107,7 +107,8 @@ impl Replica {
                 .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
             let clock: Arc<dyn GrantClock> = Arc::from(clock);
             let last_ack = LastLeaderAck::on(Arc::clone(&clock));
-            let (opened, published, writer) = open::stores(&settings, &data, &identity, &snapshots, last_ack).await?;
+            let (opened, published, writer) =
+                open::stores(&settings, &data, &identity, &snapshots, last_ack, options.database.is_none()).await?;
 
             let peer_acks = Arc::new(PeerTracker::open(data.path(), identity.cluster));
             let digests = opened.machine.digests();
@@ -117,7 +118,14 @@ impl Replica {
             let node = Arc::new(LocalNode::new(settings, identity, instance, network, options.database, writer, data));
             let view = Arc::new(NodeView::new(node.clone(), &opened, published, peer_acks));
             let content = Arc::new(Content::default());
-            let health = Arc::new(Health::new(node.clone(), view.clone(), content.clone(), digests, diverged));
+            let health = Arc::new(Health::new(
+                node.clone(),
+                view.clone(),
+                content.clone(),
+                digests,
+                diverged,
+                opened.cache.clone(),
+            ));
             let forwarder = Arc::new(Forwarder::new(node.clone(), view.clone(), content.clone(), health.clone()));
             let certificates = Arc::new(Certificates::new(node.clone(), view.clone(), forwarder.clone(), options.tls));
             certificates.add_hosts(options.certified_hosts);
@@ -281,8 +289,9 @@ async fn start_core(
 
     let (node, view) = (Arc::downgrade(node), Arc::downgrade(view));
     let (health, members) = (Arc::downgrade(health), Arc::downgrade(members));
+    let forwarder = Arc::downgrade(&parts.forwarder);
     drop(parts);
-    housekeeping::run(node, view, health, members, snapshots, outgoing).await;
+    housekeeping::run(node, view, health, members, forwarder, snapshots, outgoing).await;
 }
 
 /// Records the bootstrap once this node leads its new cluster, because the first entries are durable by then.

@@ -95,7 +95,7 @@ pub(crate) async fn read_image(
     let settings =
         Settings { advertise: String::new(), fatal: Arc::new(|_| ()), ..Settings::new("", dir, unspecified) };
     let (opened, published, store_thread) =
-        open::stores(&settings, data, identity, &snapshots, LastLeaderAck::default()).await?;
+        open::stores(&settings, data, identity, &snapshots, LastLeaderAck::default(), false).await?;
 
     let applied = published.borrow().clone();
     let (position, membership) = (applied.applied.position, opened.membership.clone());

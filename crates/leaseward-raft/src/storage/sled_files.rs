@@ -64,6 +64,20 @@ pub(super) fn remove_copies(dir: &Path) {
     }
 }
 
+/// Empties the directory of a closed store. After a crash, the store is either whole or empty.
+pub(super) fn delete(dir: &Path) -> io::Result<()> {
+    remove_copies(dir);
+    let store = resolved(dir);
+    fs::rename(&store, replaced(dir))?;
+    fs::remove_dir_all(store.with_added_extension("replaced"))?;
+    crate::runtime::private::restrict_dir(&store, 0o700)
+}
+
+/// Returns the damaged stores that were kept for inspection.
+pub(super) fn damaged(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    (0..DAMAGED_STORES_KEPT).map(move |number| dir.with_extension(format!("bad-{number}"))).filter(|bad| bad.exists())
+}
+
 /// Keeps a damaged store for inspection, and leaves an empty directory. The first ones are kept, and the latest.
 pub(super) fn set_aside(dir: &Path) -> io::Result<()> {
     let name = |number| dir.with_extension(format!("bad-{number}"));

@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use leaseward_state::State;
@@ -29,6 +30,12 @@ pub use crate::types::SnapshotFile;
 const HEAD: Kind = Kind { name: "snapshot head", code: 0x30, version: 1, max: 1 << 20 };
 const RECORD: Kind = Kind { name: "snapshot record", code: 0x31, version: 1, max: STATE_RECORD_BYTES_MAX };
 const END: Kind = Kind { name: "snapshot end", code: 0x32, version: 1, max: 64 };
+
+/// The name of the snapshot that is being written.
+pub(crate) const TEMPORARY: &str = "writing.tmp";
+
+/// A second name of the last snapshot that failed its verification.
+const DAMAGED: &str = "damaged";
 
 /// These bound the records that have been read, and are not yet in the state.
 const READ_BATCH_RECORDS: usize = 512;
@@ -75,7 +82,12 @@ pub struct Snapshots {
     cluster: u128,
     /// Makes a directory's entries durable. Tests substitute a function that fails.
     sync_names: fn(&Path) -> io::Result<()>,
+    /// A snapshot from the leader, between its check and its installation.
+    received: Arc<Mutex<Option<Decoded>>>,
 }
+
+/// A file, with its content.
+pub(crate) type Decoded = (PathBuf, SnapshotHead, State);
 
 impl Snapshots {
     /// Returns the snapshots in `dir`, and creates it if it is missing.
@@ -90,7 +102,7 @@ impl Snapshots {
         fs::create_dir_all(dir)?;
         // The previous process may have died before syncing a snapshot's name, and purging the log relies on it.
         sync_names(dir)?;
-        let snapshots = Self { dir: dir.to_owned(), cluster, sync_names };
+        let snapshots = Self { dir: dir.to_owned(), cluster, sync_names, received: Arc::default() };
         snapshots.remove_partial()?;
         Ok(snapshots)
     }
@@ -101,15 +113,12 @@ impl Snapshots {
 
     /// Returns the path of the snapshot that is being written.
     fn temporary(&self) -> PathBuf {
-        self.dir.join("writing.tmp")
+        self.dir.join(TEMPORARY)
     }
 
     /// Deletes a partly written snapshot, to free its space.
     fn remove_partial(&self) -> io::Result<()> {
-        match fs::remove_file(self.temporary()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        remove_if_present(self.temporary())
     }
 
     /// Writes a snapshot and makes it durable. Deletes all but the newest few.
@@ -165,7 +174,7 @@ impl Snapshots {
         }
         let names = self.names()?;
         for old in &names[..names.len().saturating_sub(SNAPSHOTS_KEPT)] {
-            fs::remove_file(self.dir.join(old))?;
+            remove_if_present(self.dir.join(old))?;
         }
         let size = fs::metadata(&path)?.len();
         Ok(SnapshotFile { path, size })
@@ -245,6 +254,25 @@ impl Snapshots {
         })
     }
 
+    /// Keeps the content of a received file, so that its installation need not decode it again. Returns the last one.
+    pub(crate) fn swap_received(&self, received: Option<Decoded>) -> Option<Decoded> {
+        std::mem::replace(&mut self.received.lock().expect("lock is not poisoned"), received)
+    }
+
+    /// Returns whether any file but the newest snapshot could be deleted.
+    pub(crate) fn has_spares(&self) -> bool {
+        self.names().is_ok_and(|names| names.len() > 1) || self.dir.join(DAMAGED).exists()
+    }
+
+    /// Deletes the snapshots that are older than a verified one.
+    pub(crate) fn remove_before(&self, verified: &Path) -> io::Result<()> {
+        // Its writer may not have synced its name yet.
+        (self.sync_names)(&self.dir)?;
+        fs::remove_file(self.dir.join(DAMAGED)).ok();
+        let paths = self.names()?.into_iter().map(|name| self.dir.join(name));
+        paths.filter(|path| path.as_path() < verified).try_for_each(remove_if_present)
+    }
+
     /// Sends the metadata last, and only if the whole file is intact. So a part of a file never makes a state.
     fn send_records(
         &self,
@@ -270,14 +298,14 @@ impl Snapshots {
 
     /// Verifies the checksums of the newest snapshot, which must cover the log up to `index`. A damaged file is linked
     /// as `damaged` for inspection, and keeps its own name until a newer snapshot replaces it.
-    pub(crate) fn verify_newest(&self, index: u64) -> Result<(), SnapshotError> {
+    pub(crate) fn verify_newest(&self, index: u64) -> Result<PathBuf, SnapshotError> {
         let missing = || SnapshotError::Unfit(format!("the file that covers log entry {index} is missing"));
         let path = self.dir.join(self.names()?.pop().ok_or_else(missing)?);
         match self.scan(&path, |_| Ok(())) {
             Ok(head) if head.applied.position.map_or(0, |at| at.index) < index => Err(missing()),
-            Ok(_) => Ok(()),
+            Ok(_) => Ok(path),
             Err(error) => {
-                let aside = self.dir.join("damaged");
+                let aside = self.dir.join(DAMAGED);
                 fs::remove_file(&aside).ok();
                 fs::hard_link(&path, aside).ok();
                 Err(error)
@@ -319,6 +347,18 @@ impl Snapshots {
         names.sort();
         Ok(names)
     }
+}
+
+fn remove_if_present(path: PathBuf) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the size of a snapshot of this state. Takes linear time.
+pub(crate) fn size_of(state: &State) -> u64 {
+    state.records().map(|record| (ENVELOPE_BYTES + codec::encoded_len(&record)) as u64).sum()
 }
 
 fn read_envelope(from: &mut impl Read, kind: Kind) -> Result<Vec<u8>, SnapshotError> {

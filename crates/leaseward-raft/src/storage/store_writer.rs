@@ -24,7 +24,8 @@ use crate::limits::{
     STORE_BACKLOG_RECORDS_MAX, STORE_BYTES_PER_RECORD, STORE_DELAY_MAX, STORE_DELAY_PER_RECORD, STORE_GATHERS_FOR,
 };
 use crate::runtime::background;
-use crate::storage::store::{AppliedTo, Change, StateStore};
+use crate::storage::cache::key_bytes;
+use crate::storage::store::{AppliedTo, Change, NextWrite, StateStore};
 
 /// The handle of the writing thread. When it is dropped, the thread makes a last write and ends.
 pub(crate) struct StoreWriter(Arc<Shared>);
@@ -203,7 +204,13 @@ struct Target {
 impl Target {
     /// Returns false if the store has failed, and must not be written again.
     fn write(&mut self, Pending { state, applied, dirty, .. }: Pending) -> bool {
-        let old = self.stored.replace(Arc::clone(&state));
+        let next = self.store.next_write(key_bytes(&state));
+        if next == NextWrite::Nothing {
+            self.stored = None;
+            return true;
+        }
+
+        let old = self.stored.replace(Arc::clone(&state)).filter(|_| next == NextWrite::Changes);
         let outcome = match (dirty, old) {
             (Dirty::Keys(keys), Some(old)) => {
                 self.store.write_from(&mut changes(&old, &state, keys.into_iter()), &applied)

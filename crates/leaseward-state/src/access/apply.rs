@@ -1,7 +1,7 @@
 //! Creates and revokes access tokens and their console sign-ins.
 //!
-//! Invariant: the sessions of a revoked token get no more leases and are never renewed. They end only with their TTL,
-//! because their holders may not know of the revocation.
+//! Invariant: the sessions of a revoked token get no more leases and are never renewed. Their leases pass on only
+//! after their TTL, because their holders may not know of the revocation.
 
 use super::command::{CreateKeyToken, KEYS_READ_ROLE, KEYS_ROLE};
 use super::sign_in::{SignIn, SignInCommand, SignInSecret, SignInStep, SignIns};
@@ -18,6 +18,9 @@ use crate::name::TokenName;
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
+use crate::session::SessionEnd;
+use crate::session::apply::finish_sessions;
+use crate::shares::{SMALL_SHARE, has_shares};
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::timer::apply::withdraw_worker;
@@ -115,7 +118,7 @@ pub(crate) fn change_token(
         end_rights(state, name);
     }
     if token.is_none() && state.feature_level() >= SAFEGUARDS && !SafetyRule::TokenSessions.is_disabled() {
-        disown_sessions(state, name);
+        disown_sessions(state, name, events);
     }
 
     let roles = token.map(|token| token.roles).unwrap_or_default();
@@ -123,13 +126,19 @@ pub(crate) fn change_token(
     Ok(Reply::Done)
 }
 
-fn disown_sessions(state: &mut State, token: &TokenName) {
+fn disown_sessions(state: &mut State, token: &TokenName, events: &mut Vec<Event>) {
     let owned = state.sessions().filter(|(id, _)| state.opener(**id).and_then(Principal::token) == Some(token));
     let sessions: Vec<_> = owned.map(|(id, _)| *id).collect();
     remove_waiters(state, &sessions);
-    for id in sessions {
-        withdraw_worker(state, id);
-        state.sessions.set_opener(id, Principal::RevokedToken(token.clone()));
+    for id in &sessions {
+        withdraw_worker(state, *id);
+        state.sessions.set_opener(*id, Principal::RevokedToken(token.clone()));
+    }
+
+    // So many sessions would count against other clients until their TTL, which may be a day. Superseding a session
+    // delays its leases for that time instead.
+    if has_shares(state) && sessions.len() >= SMALL_SHARE {
+        finish_sessions(state, &sessions, SessionEnd::Superseded, events);
     }
 }
 

@@ -90,7 +90,8 @@ impl CreateKeyToken {
 
 impl crate::kv::command::KvCommand {
     /// Returns the command, if it is of this kind.
-    pub(crate) fn of(command: &Command) -> Option<&Self> {
+    #[must_use]
+    pub fn of(command: &Command) -> Option<&Self> {
         let Command::Named(named) = command else { return None };
         if let Ok(NamedCommand::Kv(command)) = named.get() { Some(command) } else { None }
     }

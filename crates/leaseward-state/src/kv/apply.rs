@@ -68,6 +68,7 @@ pub(crate) fn apply_kv(state: &mut State, command: &KvCommand, token: Option<&To
         KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl, token).map(number),
         KvCommand::Revoke { id } => leases::revoke(state, *id)?,
         KvCommand::Compact { revision } => compact::compact(&mut state.kv, *revision)?,
+        KvCommand::Sweep => compact::sweep_on_request(state),
     }
     Ok(number(state.kv.revision()))
 }

@@ -6,7 +6,7 @@ use super::spec::KeyValue;
 use super::txn::Txn;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::{AUDITED_KEYS, FENCED_KEYS, KEYS};
+use crate::feature::{AUDITED_KEYS, FENCED_KEYS, KEY_SWEEPS, KEYS};
 use crate::limits::keys::KEY_TTL_SECONDS;
 use crate::name::LeaseName;
 use crate::token::FencingToken;
@@ -66,6 +66,8 @@ pub enum KvCommand {
         /// The transaction.
         txn: Txn,
     },
+    /// Frees history that is compacted or beyond its limit. Other commands do so too, but only in small steps.
+    Sweep,
 }
 
 /// A step of an import.
@@ -104,6 +106,7 @@ impl Document for KvCommand {
     fn level(&self) -> u32 {
         match self {
             Self::FencedTxn { .. } => FENCED_KEYS,
+            Self::Sweep => KEY_SWEEPS,
             Self::AuditedTxn(_) => AUDITED_KEYS,
             _ => KEYS,
         }
@@ -121,6 +124,7 @@ impl KvCommand {
             Self::Compact { .. } => KeyUser.command("kv_compact"),
             Self::SetQuota { .. } => Operator.command("kv_set_quota"),
             Self::SetClientUrl { .. } => Node.command("set_client_url"),
+            Self::Sweep => Node.command("kv_sweep"),
             Self::BeginImport => Operator.command("kv_begin_import"),
             Self::Import { step, .. } => match step {
                 ImportStep::Keys(_) => KeyUser.command("kv_import"),

@@ -282,6 +282,11 @@ impl KvStore {
         counts.into_iter().max_by_key(|(_, count)| *count)
     }
 
+    /// Returns the sessions of the leases that tokens own.
+    pub(crate) fn owned_sessions(&self) -> impl Iterator<Item = (&TokenName, crate::SessionId)> {
+        self.leases.iter().filter_map(|(_, lease)| Some((lease.owner.as_ref()?, lease.session)))
+    }
+
     /// Returns the keys of a lease, in ascending order.
     pub fn lease_keys(&self, id: i64) -> impl Iterator<Item = &Bytes> {
         let later = self.history.index().leased.range((id, Bytes::default())..);

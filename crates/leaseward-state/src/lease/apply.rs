@@ -3,7 +3,6 @@
 pub(crate) mod restore_wait;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use self::restore_wait::{check_max_ttl, end_restore_wait, is_own_lease, is_withheld, set_max_ttl, withheld};
 use super::{Grant, GrantEnd, Lease, LeaseBounds, LeaseState, Leases, WITHHELD, Waiter};
@@ -15,15 +14,19 @@ use crate::name::LeaseName;
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, not_found};
 use crate::rules::SafetyRule;
+use crate::shares::{Pool, has_shares};
 use crate::state::capability::{Capability, Hooks};
 use crate::state::{CAPABILITIES, State};
 use crate::token::{FencingToken, SessionId};
 
-stored!(Leases: all, bounds; waits);
+stored!(Leases: all, bounds; waits, waiter_count);
 
 impl Capability for Leases {
     const HOOKS: Hooks = Hooks {
-        loaded: |state| state.leases.waits = state.leases.index_waiters(),
+        loaded: |state| {
+            state.leases.waits = state.leases.index_waiters();
+            state.leases.waiter_count = state.leases.count_waiters();
+        },
         check_invariants: check_leases,
         ..Hooks::NONE
     };
@@ -51,9 +54,10 @@ pub(crate) fn acquire_lease(state: &mut State, acquire: &Acquire, events: &mut V
     // A free lease has no record, and is granted at once. The exception is the wait after a restore, when a holder that
     // the backup does not know may still consider it valid.
     let unknown;
+    let is_for_agent = has_shares(state) && state.is_agent_lease(&acquire.lease);
     let lease = match state.lease(&acquire.lease) {
         Some(lease) => lease,
-        None if state.leases.all.len() >= LEASES_MAX => {
+        None if state.leases.all.len() >= LEASES_MAX && !is_for_agent => {
             return Err(Refusal::TooMany { what: "leases".into(), max: LEASES_MAX as u64 });
         }
         None if is_withheld(state, &acquire.lease) => {
@@ -80,6 +84,9 @@ pub(crate) fn acquire_lease(state: &mut State, acquire: &Acquire, events: &mut V
     }
     if lease.waiters.len() >= WAITERS_MAX {
         return Err(Refusal::TooMany { what: format!("waiters for {}", acquire.lease), max: WAITERS_MAX as u64 });
+    }
+    if !is_for_agent {
+        Pool::Waiters.check_limit(state)?;
     }
 
     let mut lease = Lease::clone(lease);
@@ -220,7 +227,7 @@ pub(crate) fn grant_lease(
     // The lease and its session's list change together, because ending a session finds its leases in that list.
     let created = state.lease(name).map_or(state.revision(), |lease| lease.created);
     let lease = Lease { created, modified: state.revision(), state: LeaseState::Held(grant.clone()), waiters };
-    state.leases.all.insert(name.clone(), Arc::new(lease));
+    state.leases.store(name, lease);
     state.sessions.add_lease(name, to.session, state.revision());
     events.push(Event::LeaseGranted {
         lease: name.clone(),
@@ -233,7 +240,7 @@ pub(crate) fn grant_lease(
 
 pub(crate) fn put_lease(state: &mut State, name: &LeaseName, mut lease: Lease) {
     lease.modified = state.revision();
-    state.leases.all.insert(name.clone(), Arc::new(lease));
+    state.leases.store(name, lease);
 }
 
 /// Updates the index after a waiter leaves a queue. Its session may still be in `left`, under another holder name.
@@ -337,6 +344,9 @@ fn check_not_of_service(state: &State, lease: &LeaseName) -> Result<(), Refusal>
 }
 
 fn check_leases(state: &State) -> Result<(), String> {
+    if state.leases.waiter_count != state.leases.count_waiters() {
+        return Err(format!("{} waiters are counted, but the queues have another number", state.leases.waiter_count));
+    }
     for (name, lease) in state.leases() {
         match &lease.state {
             LeaseState::Held(grant) => {

@@ -75,6 +75,9 @@ pub(crate) const SETTLED_AFTER_BYTES: u64 = HISTORY_BYTES_MAX / 2;
 /// Compacted records that any command may free. A full log entry then spends under 100 ms on it.
 pub(crate) const SWEPT_PER_COMMAND: u64 = 8;
 
+/// Records that one `KvCommand::Sweep` may free.
+pub(crate) const SWEPT_PER_REQUEST: u64 = 8_000;
+
 /// The highest revision that an import may set. It leaves room for all later writes and restores.
 pub(crate) const IMPORTED_REVISION_MAX: i64 = 1 << 62;
 

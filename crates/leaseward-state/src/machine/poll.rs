@@ -152,6 +152,12 @@ pub struct NodeHealth {
     /// Whether its settings make it a witness. `None` from an earlier release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_witness: Option<bool>,
+    /// Set while its disk has little space, with the sizes and the consequence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub low_disk: Option<String>,
+    /// When each access token that has an expiry was last presented to it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub used_tokens: BTreeMap<crate::TokenName, crate::UnixMillis>,
 }
 
 impl NodeHealth {

@@ -9,8 +9,9 @@ use crate::command::{Acquire, Outcome, Reply};
 use crate::event::Event;
 use crate::lease::GrantEnd;
 use crate::lease::apply::{acquire_lease, end_grant, remove_waiters};
-use crate::limits::{SESSIONS_MAX, TEXT_BYTES_MAX};
+use crate::limits::{MACHINES_MAX, SESSIONS_MAX, TEXT_BYTES_MAX};
 use crate::refusal::Refusal;
+use crate::shares::{Pool, has_shares};
 use crate::state::capability::{Capability, Hooks, Orphan};
 use crate::state::{CAPABILITIES, State};
 use crate::token::SessionId;
@@ -20,6 +21,11 @@ impl Capability for Sessions {
 }
 
 pub(crate) fn open_session(state: &mut State, name: &str, ttl_ms: u64, events: &mut Vec<Event>) -> Outcome {
+    Pool::Sessions.check_limit(state)?;
+    open_named_session(state, name, ttl_ms, events)
+}
+
+fn open_named_session(state: &mut State, name: &str, ttl_ms: u64, events: &mut Vec<Event>) -> Outcome {
     if name.len() > TEXT_BYTES_MAX {
         return Err(Refusal::Invalid("the client's name is too long".into()));
     }
@@ -33,8 +39,9 @@ pub(crate) fn new_session(
     events: &mut Vec<Event>,
 ) -> Result<SessionId, Refusal> {
     check_ttl(ttl_ms)?;
-    if state.sessions.len() >= SESSIONS_MAX {
-        return Err(Refusal::TooMany { what: "open sessions".into(), max: SESSIONS_MAX as u64 });
+    let reserve = if matches!(owner, Owner::Client(_)) && has_shares(state) { MACHINES_MAX } else { 0 };
+    if state.sessions.len() >= SESSIONS_MAX - reserve {
+        return Err(Refusal::TooMany { what: "open sessions".into(), max: (SESSIONS_MAX - reserve) as u64 });
     }
 
     // A revision is never reused, so a late renewal cannot be mistaken for one of a newer session.
@@ -111,8 +118,11 @@ pub(crate) fn acquire_opening(
     acquire: &Acquire,
     events: &mut Vec<Event>,
 ) -> Outcome {
+    if !state.is_agent_lease(&acquire.lease) {
+        Pool::Sessions.check_limit(state)?;
+    }
     let mut new_events = Vec::new();
-    open_session(state, name, ttl_ms, &mut new_events)?;
+    open_named_session(state, name, ttl_ms, &mut new_events)?;
     let session = SessionId(state.revision().0);
     let reply = acquire_lease(state, &Acquire { session, ..acquire.clone() }, &mut new_events).inspect_err(|_| {
         // A refused acquire has changed nothing, so only the session is left to remove.

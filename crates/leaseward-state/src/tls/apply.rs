@@ -3,14 +3,17 @@
 use std::sync::Arc;
 
 use super::{
-    Authority, CertificateStatus, Certificates, Enrol, Enrolment, JoinToken, Subject, TlsChange, TlsState, Trust,
+    Authority, CertificateStatus, Certificates, Enrol, Enrolment, JoinToken, JoinTokenOrigin, Subject, TlsChange,
+    TlsState, Trust,
 };
+use crate::audit::Principal;
 use crate::command::{Outcome, Reply};
 use crate::config::Digest;
 use crate::event::Event;
+use crate::feature::JOIN_TOKEN_CREATORS;
 use crate::limits::{CERTIFICATE_LIFETIME_MS, JOIN_TOKEN_KEPT_MS, MACHINES_MAX};
 use crate::name::{MachineName, TokenName};
-use crate::record::stored::stored;
+use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, not_found};
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
@@ -19,7 +22,12 @@ fn tls_conflict(reason: impl Into<String>) -> Refusal {
     Refusal::InUse { kind: "cluster".into(), name: "tls".into(), why: reason.into() }
 }
 
-stored!(Certificates: current, enrolments);
+stored!(Certificates: current, enrolments, origins);
+
+impl DocRow for JoinTokenOrigin {
+    const TABLE: &str = "join_token_origins";
+    type Key = TokenName;
+}
 
 impl Capability for Certificates {
     const HOOKS: Hooks = Hooks {
@@ -36,6 +44,13 @@ impl State {
     #[must_use]
     pub fn tls(&self) -> &TlsState {
         &self.tls.current
+    }
+
+    /// Returns the access token that created a join token, if that is known.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn join_token_creator(&self, name: &TokenName) -> Option<&TokenName> {
+        self.tls.origins.get(name)?.creator.as_ref()
     }
 
     /// Returns the enrolment of the key with this hash.
@@ -155,12 +170,35 @@ pub(crate) fn change_tls(state: &mut State, change: &TlsChange, events: &mut Vec
                 return Err(tls_conflict("the previous CA rotation has not finished"));
             }
             trust_mut(state).next = Some(next.clone());
-            "CA rotation started: machines trust both CAs".to_owned()
+            format!("CA rotation started: machines trust both CAs{}", end_unused_join_tokens(state))
         }
-        TlsChange::AdvanceRotation => advance_rotation(state)?.to_owned(),
+        TlsChange::AdvanceRotation => advance_rotation(state)?,
     };
+
+    let Certificates { current, origins, .. } = &mut state.tls;
+    origins.remove_where(|name, _| !current.join_tokens.contains_key(name));
     events.push(Event::TlsChanged { text });
     Ok(Reply::Done)
+}
+
+/// Records the caller whose change has just been applied, if it created a join token.
+pub(crate) fn record_creator(state: &mut State, principal: &Principal, change: &TlsChange) {
+    if let TlsChange::JoinToken(name, Some(_)) = change
+        && state.feature_level() >= JOIN_TOKEN_CREATORS
+    {
+        state.tls.origins.set(name, JoinTokenOrigin { creator: principal.token().cloned() });
+    }
+}
+
+/// A rotation shuts out whoever had access before, and a join token for a voter would fetch the new CA's key. Returns
+/// the end of the event's text.
+fn end_unused_join_tokens(state: &mut State) -> String {
+    let unused = state.tls().join_tokens.values().filter(|token| token.used_by.is_none()).count();
+    if unused == 0 || state.feature_level() < JOIN_TOKEN_CREATORS {
+        return String::new();
+    }
+    state.tls.current.edit().join_tokens.retain(|_, token| token.used_by.is_some());
+    format!("; unused join tokens revoked: {unused}")
 }
 
 fn init_tls(state: &mut State, trust: &Trust, founder: &Subject, replace: bool) -> Result<String, Refusal> {
@@ -206,6 +244,7 @@ fn change_join_token(state: &mut State, name: &TokenName, token: Option<&JoinTok
         }
     };
     state.tls.current.edit().join_tokens = tokens;
+    state.tls.origins.remove(name);
     Ok(text)
 }
 
@@ -240,15 +279,15 @@ fn report_certificate(state: &mut State, subject: &Subject, status: CertificateS
     Ok(Reply::Done)
 }
 
-fn advance_rotation(state: &mut State) -> Result<&'static str, Refusal> {
+fn advance_rotation(state: &mut State) -> Result<String, Refusal> {
     if !state.can_advance_rotation() {
         return Err(Refusal::Outdated("no CA rotation is ready for its next phase".into()));
     }
     let trust = trust_mut(state);
     trust.previous = trust.next.take().and_then(|next| trust.current.replace(next));
     Ok(match trust.previous {
-        Some(_) => "CA rotation: the new CA issues certificates",
-        None => "CA rotation finished: the old CA is no longer trusted",
+        Some(_) => "CA rotation: the new CA issues certificates".to_owned(),
+        None => format!("CA rotation finished: the old CA is no longer trusted{}", end_unused_join_tokens(state)),
     })
 }
 

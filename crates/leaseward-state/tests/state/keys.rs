@@ -44,6 +44,24 @@ fn pairs<'a>(kvs: impl IntoIterator<Item = &'a std::sync::Arc<KeyValue>>) -> Mod
 }
 
 #[test]
+fn sweeps_free_the_values_of_the_last_delete_without_another_write() {
+    let mut cluster = Driver::new();
+    for number in 0..34 {
+        apply(&mut cluster.state, write(put(&format!("k{number}"), vec![0; 1 << 20], 0)));
+    }
+    let deleted_at = run(&mut cluster, write(delete("k"))).unwrap();
+    run(&mut cluster, KvCommand::Sweep).unwrap();
+    assert!(cluster.state.kv().usage().history_bytes > 34 << 20, "a node may still need the result of the delete");
+
+    for _ in 0..8 {
+        cluster.now_ms += 10_000;
+        run(&mut cluster, KvCommand::Sweep).unwrap();
+    }
+    assert!(!cluster.state.has_keys_to_sweep());
+    assert_eq!((cluster.state.kv().usage().history_bytes, cluster.state.kv().revision()), (0, deleted_at + 1));
+}
+
+#[test]
 fn reads_results_and_changes_match_a_model_through_compactions() {
     let (mut cluster, mut seed) = (Driver::new(), 1_u64);
     let mut below = |bound: usize| {

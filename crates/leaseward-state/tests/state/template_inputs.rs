@@ -114,6 +114,19 @@ fn version_reads_only_what_its_publisher_could() {
 }
 
 #[test]
+fn member_cannot_add_a_line_or_a_directive_to_another_machine_s_file() {
+    let state = &mut cluster();
+    let Command::OpenMachine(mut member) = open("m2", "lb\r\nroot\u{2028}x") else { unreachable!() };
+    member.profile.labels.insert("a\nb".into(), "c".into());
+    member.profile.address = "[fe80::1%eth-0]; include /x\n".into();
+    apply_ok(state, Command::OpenMachine(member));
+
+    let input = &read(state, 1).machines["m2"];
+    assert_eq!(input.labels, [("a b".into(), "c".into()), ("role".into(), "lb  root x".into())].into());
+    assert_eq!(input.address, "[fe80::1%eth-0]__include__x_");
+}
+
+#[test]
 fn revoking_a_token_ends_the_rights_of_its_versions() {
     for role in ["operator", "publisher:lb"] {
         let state = &mut cluster();
@@ -122,6 +135,8 @@ fn revoking_a_token_ends_the_rights_of_its_versions() {
         apply_ok(state, create.clone());
         apply_ok(state, publish("gone", 2));
         assert_eq!(read(state, 2).key("app/a"), Ok(Some("1")));
+        let count_sets = |token| state.sets_reading_keys_as(&name(token)).count();
+        assert_eq!((count_sets("gone"), count_sets("ci")), (1, 0));
 
         apply_ok(state, Command::ChangeToken { name: name("gone"), token: None, by: "t".into() });
         apply_ok(state, create);

@@ -26,6 +26,33 @@ pub(super) fn devices(settings: &Settings) -> Vec<Finding> {
     findings
 }
 
+/// Compares a voter's disk with the size that the quota needs. `key_bytes` is the quota plus the limit of the history,
+/// if the cluster is known.
+pub(super) fn disk_size(data: &std::path::Path, key_bytes: Option<u64>) -> Option<Finding> {
+    let disk = rustix::fs::statvfs(directory::nearest_existing(data)).ok()?;
+    let dirs = ["wal", "snapshots", "state", "state/blobs"].into_iter();
+    let files = dirs.flat_map(|dir| std::fs::read_dir(data.join(dir))).flatten().flatten();
+    let used: u64 = files.flat_map(|file| file.metadata()).map(|file| file.len()).sum();
+    Some(compare_disk(disk.f_bavail * disk.f_frsize + used, key_bytes))
+}
+
+fn compare_disk(available: u64, key_bytes: Option<u64>) -> Finding {
+    /// The default quota and history.
+    const DEFAULT_KEY_BYTES: u64 = leaseward_state::internal::kv::QUOTA_BYTES + (32 << 20);
+    /// The log's reserve, its preallocated segments and the rest of the state.
+    const FIXED_BYTES: u64 = 256 << 20;
+
+    let needed = 3 * key_bytes.unwrap_or(DEFAULT_KEY_BYTES) + FIXED_BYTES;
+    let quota = if key_bytes.is_some() { "the cluster's quota" } else { "the default quota" };
+    let fact = format!("{} MiB for the log and snapshots; {quota} of keys needs {} MiB", available >> 20, needed >> 20);
+    let fix = "grow the disk, or lower the quota with `leaseward kv quota`";
+    if available >= needed {
+        checkup::ok("disk size", fact)
+    } else {
+        checkup::bad("disk size", State::Warning, fact, fix)
+    }
+}
+
 /// Checks the `[machine]` settings without which the agent does not start.
 pub(super) fn agent(settings: &Settings) -> Vec<Finding> {
     let run_dir = settings.machine.run_dir.clone().unwrap_or_else(|| settings.node.data.join("agent/run"));
@@ -78,4 +105,18 @@ pub(super) fn before_start(settings: &Settings) -> Vec<Finding> {
         findings.extend(partial.map(|finding| finding.at_most(State::Warning)));
     }
     findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_is_compared_with_the_size_in_the_manual() {
+        for (mib, key_mib, state) in
+            [(1_120, None, State::Ok), (1_119, None, State::Warning), (1_120, Some(2_080_u64), State::Warning)]
+        {
+            assert_eq!(compare_disk(mib << 20, key_mib.map(|mib| mib << 20)).state, state, "{mib} MiB");
+        }
+    }
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_http::internal::{ConfigSetList, ServerFile, ServerList, SetHookFile, SetPolicy, inherited_timeouts};
+use leaseward_http::internal::{
+    ConfigSetList, KeyPolicy, KvStatus, ServerFile, ServerList, SetHookFile, SetPolicy, inherited_timeouts,
+};
 use leaseward_http::model::{LabelReport, LayoutWord, Policy, Problem, StatusReport};
 use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::{directory, host, program, server};
@@ -30,6 +32,8 @@ pub(super) struct Workload {
     candidates: Vec<String>,
     /// The cluster's overrides of this machine's labels.
     labels: Option<LabelReport>,
+    /// The most bytes of keys and their history that the cluster allows.
+    key_bytes: Option<u64>,
 }
 
 /// A server's unit, with the timeouts that the spec leaves to it.
@@ -103,6 +107,9 @@ impl Workload {
         let servers: ServerList = api.list("/v1/servers").await?;
         let sets: ConfigSetList = api.list("/v1/configs").await?;
         self.candidates = api.get::<Policy>("/v1/policy").await?.candidates;
+        // A cluster of an older release has no keys.
+        let keys = api.get::<KvStatus>("/v1/kv").await.ok().zip(api.get::<KeyPolicy>("/v1/policy/keys").await.ok());
+        self.key_bytes = keys.map(|(status, policy)| status.quota_bytes + policy.effective_bytes);
         findings.push(ok("cluster", format!("servers: {}, config sets: {}", servers.items.len(), sets.items.len())));
         for server in servers.items {
             match server.spec.to_spec() {
@@ -133,6 +140,11 @@ impl Workload {
                 [node::agent(&settings), host::interfaces(&settings.machine.interfaces), targets].concat()
             };
             findings.extend(run_with_timeout(limit, checks).await);
+        }
+
+        if let Some(settings) = settings.filter(|settings| settings.node.role != Role::Member) {
+            let (data, key_bytes) = (settings.node.data.clone(), self.key_bytes);
+            findings.extend(run_with_timeout(limit, move || Vec::from_iter(node::disk_size(&data, key_bytes))).await);
         }
 
         // Labels that were changed in the cluster override the labels in the settings.

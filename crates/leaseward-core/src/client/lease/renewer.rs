@@ -172,6 +172,11 @@ async fn renew(client: Client, holder: Client, batch: Vec<Arc<Tenure>>) -> Outco
     client.follow(&holder);
     let was_refused = request(&client, &batch).await.unwrap_or_else(|error| {
         debug!(sessions = batch.len(), %error, "session renewal failed");
+        if let CallError::Refused { code, .. } = &error
+            && !is_node_specific(code)
+        {
+            batch.iter().for_each(|tenure| tenure.record_refusal(code));
+        }
         false
     });
     holder.follow(&client);
@@ -196,8 +201,15 @@ async fn request(client: &Client, batch: &[Arc<Tenure>]) -> Result<bool, CallErr
         }
         response => {
             debug!(sessions = held.len(), ?response, "session renewal failed");
+            let was_refused = match &response {
+                RpcResponse::Failed { code, .. } if !is_node_specific(code) => {
+                    held.into_iter().for_each(|tenure| tenure.record_refusal(code));
+                    true
+                }
+                _ => false,
+            };
             client.rotate(turn).await;
-            Ok(matches!(&response, RpcResponse::Failed { code, .. } if !is_node_specific(code)))
+            Ok(was_refused)
         }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use leaseward_raft_proto::net::wire::{Renewal, Renewed};
-use leaseward_state::{FencingToken, LeaseName, SessionId};
+use leaseward_state::{Code, FencingToken, LeaseName, SessionId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -42,6 +42,8 @@ pub(super) struct Tenure {
 
 struct State {
     status: SessionStatus,
+    /// What an expiry reports: the last refusal since the last renewal, if there was one.
+    on_expiry: LostReason,
     /// Exists from the first subscription until the loss.
     publish: Option<watch::Sender<SessionStatus>>,
 }
@@ -63,7 +65,7 @@ impl Tenure {
             timing,
             cancelled: renewer.host.gone.child_token(),
             renewer,
-            state: Mutex::new(State { status, publish: None }),
+            state: Mutex::new(State { status, on_expiry: LostReason::Expired, publish: None }),
             lost: OnceLock::new(),
         })
     }
@@ -97,7 +99,7 @@ impl Tenure {
             status.validity.check_step(&self.renewer.clock_checked());
         }
         let left = status.validity.remaining_at(&now);
-        if left > self.timing.stop_budget { Ok(left) } else { Err(LostReason::Expired) }
+        if left > self.timing.stop_budget { Ok(left) } else { Err(state.on_expiry) }
     }
 
     /// Records the loss, unless one is recorded. The session is left to expire, so the holder keeps its stop budget.
@@ -169,8 +171,18 @@ impl Tenure {
             if renewed == Renewed::Over {
                 warn!(session = %self.session, "the cluster reports that the session has ended");
             }
+            self.state().on_expiry = LostReason::Expired;
             self.modify(true, |status| status.record(sent, renewed));
         }
+    }
+
+    /// Records that a renewal was refused.
+    pub(super) fn record_refusal(&self, code: &str) {
+        self.state().on_expiry = match Code::parse(code) {
+            Some(Code::Unauthenticated) => LostReason::Unauthenticated,
+            Some(code) => LostReason::Refused(code.as_str()),
+            None => LostReason::Expired,
+        };
     }
 
     /// Subscribers take a notification for a response.

@@ -186,7 +186,7 @@ mod timed {
 
     #[tokio::test]
     async fn ended_or_refused_session_does_not_harm_its_batch() {
-        for (fault, reason) in [(Fault::Ended, LostReason::Revoked), (Fault::Refused, LostReason::Expired)] {
+        for (fault, reason) in [(Fault::Ended, LostReason::Revoked), (Fault::Refused, LostReason::Refused("LW0403"))] {
             let (node, cluster) = start().await;
             let (healthy, faulty) = (acquire(&cluster, 2 * SECOND).await, acquire(&cluster, 2 * SECOND).await);
             node.inject(&faulty, fault);

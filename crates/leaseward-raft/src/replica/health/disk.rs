@@ -4,7 +4,6 @@
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -15,20 +14,40 @@ use tokio::time::Instant;
 use tracing::{error, info};
 
 use crate::limits::{DISK_PROBE_INTERVAL, FREE_INODES_MIN};
+use crate::replica::health::space::Space;
 use crate::runtime::background;
+use crate::storage::cache::Cache;
+use crate::storage::snapshot::TEMPORARY;
 
 pub(crate) struct DiskWatch {
     dir: PathBuf,
-    free_bytes_min: u64,
     /// As of the last check. Unlimited before the first.
-    free_bytes: AtomicU64,
+    space: Mutex<Space>,
+    cache: Option<Cache>,
     /// The latest sync of the directory, and when it began.
     probe: Mutex<Option<(Instant, Blocking<()>)>>,
 }
 
 impl DiskWatch {
-    pub(super) fn new(dir: PathBuf, free_bytes_min: u64) -> Self {
-        Self { dir, free_bytes_min, free_bytes: AtomicU64::new(u64::MAX), probe: Mutex::default() }
+    pub(super) fn new(dir: PathBuf, reserve: u64, cache: Option<Cache>) -> Self {
+        let space = Mutex::new(Space { free: u64::MAX, reserve, ..Space::default() });
+        Self { dir, space, cache, probe: Mutex::default() }
+    }
+
+    pub(crate) fn space(&self) -> Space {
+        *self.space.lock().expect("lock is not poisoned")
+    }
+
+    /// Records the sizes that only the housekeeping knows, and returns the result.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Space)) -> Space {
+        let mut space = self.space.lock().expect("lock is not poisoned");
+        change(&mut space);
+        *space
+    }
+
+    /// Returns the files that a Raft node can delete to free space.
+    pub(crate) fn cache(&self) -> Option<Cache> {
+        self.cache.clone()
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -37,7 +56,7 @@ impl DiskWatch {
 
     /// Returns whether a snapshot of this size leaves the free space that the log needs.
     pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
-        self.free_bytes.load(Ordering::Relaxed) >= bytes + self.free_bytes_min
+        self.space().has_room_for(bytes)
     }
 
     /// Returns for how long the probe has been waiting for the disk.
@@ -50,9 +69,13 @@ impl DiskWatch {
         self.start_probe();
 
         let dir = self.dir.clone();
-        let Ok(Ok(stat)) = background::blocking(move || rustix::fs::statvfs(&dir)).await else { return };
+        let measure = move || {
+            let partial = std::fs::metadata(dir.join("snapshots").join(TEMPORARY)).map_or(0, |file| file.len());
+            rustix::fs::statvfs(&dir).map(|stat| usable_bytes(&stat) + partial)
+        };
+        let Ok(Ok(free)) = background::blocking(measure).await else { return };
         let was_full = self.is_full();
-        self.free_bytes.store(usable_bytes(&stat), Ordering::Relaxed);
+        self.update(|space| space.free = free);
         match (was_full, self.is_full()) {
             (false, true) => {
                 error!(dir = %self.dir.display(), "{}: the disk is nearly full; refusing proposals", Code::DiskFull);

@@ -88,13 +88,15 @@ impl Members {
         nodes.iter().all(|first| nodes.iter().all(|second| are_linked(&reports, *first, *second)))
     }
 
-    /// Returns the voters that would serve better than this witness: those that reach every voter that it reaches.
-    pub(crate) async fn better_leaders(&self) -> BTreeSet<NodeId> {
+    /// Returns the voters that would serve better than this node: those that reach every voter that it reaches, and
+    /// whose report is `suitable`.
+    pub(crate) async fn better_leaders(&self, suitable: fn(&NodeHealth) -> bool) -> BTreeSet<NodeId> {
         let membership = self.view.membership();
         let reports = self.reports(&membership.voters.iter().flatten().copied().collect()).await;
         let is_better = |id: &NodeId, report: &NodeHealth| {
             membership.nodes.get(id).is_some_and(|node| node.standing == VotingEligibility::Voter)
                 && report.slow_disk.is_none()
+                && suitable(report)
                 && (self.node.database().is_some() || reports.keys().all(|other| are_linked(&reports, *id, *other)))
         };
         reports.iter().filter(|(id, report)| is_better(id, report)).map(|(id, _)| *id).collect()

@@ -12,7 +12,7 @@ use leaseward_state::audit::Principal;
 use leaseward_state::feature::SAFEGUARDS;
 use leaseward_state::internal::{EarlierVersionPoll, NamedPoll, Respond};
 use leaseward_state::tls::Subject;
-use leaseward_state::{Code, Command, Request, SessionId, SetName, State, UnixMillis};
+use leaseward_state::{Code, Command, Request, SessionId, SetName, State, TokenName, UnixMillis};
 
 use crate::codec;
 use crate::consensus::wakeups::Topic;
@@ -20,7 +20,7 @@ use crate::legacy;
 use crate::limits::HELLO_TIMEOUT;
 use crate::net::caller::{Caller, Credential};
 use crate::net::origin::Origin;
-use crate::net::wire::{Hello, Outcome, RpcRequest, RpcResponse, VersionOrder};
+use crate::net::wire::{EnrolRequest, Hello, Outcome, RpcRequest, RpcResponse, VersionOrder};
 use crate::replica::rpc::PeerServer;
 use crate::replica::rpc::permissions::permits;
 use crate::runtime::clock::wall_millis;
@@ -46,7 +46,9 @@ impl PeerServer {
                 Err(TlsError::new(Code::TlsRequired, format!("this cluster requires TLS: {fix}")))
             }
             Credential::Program(bearer) => {
-                bearer.verify(self.view.state().access(), UnixMillis(wall_millis()))?;
+                let state = self.view.state();
+                bearer.verify(state.access(), UnixMillis(wall_millis()))?;
+                self.health.credentials.note_use(state.access(), &bearer.name);
                 Ok(Some(Principal::Program(bearer.name.clone())))
             }
             Credential::Machine(certificate) => {
@@ -59,6 +61,29 @@ impl PeerServer {
                 Ok(Some(if role.is_node() { Principal::Node(name.clone()) } else { Principal::Member(name.clone()) }))
             }
         }
+    }
+
+    /// Logs an error of [`Self::identify`], if the caller presented a credential.
+    pub(super) fn log_refusal(&self, caller: &Caller, error: &TlsError) {
+        let name = match &caller.credential {
+            Credential::Program(bearer) if error.code == Code::Unauthenticated => Some(bearer.name.as_str()),
+            Credential::Machine(it) if error.code == Code::CertificateRevoked => Some(it.subject.name.as_str()),
+            Credential::Invalid(_) => None,
+            _ => return,
+        };
+        self.health.credentials.note_refusal("peer", name, Some(&caller.origin), &error.why);
+    }
+
+    async fn enrol(&self, caller: &Caller, request: EnrolRequest) -> Result<RpcResponse, TlsError> {
+        // Decoding does not check the name.
+        let name = TokenName::new(request.token.as_str()).ok();
+        self.certificates.enrol(request).await.inspect_err(|error| {
+            if matches!(error.code, Code::JoinTokenInvalid | Code::JoinTokenUsed) {
+                let why = "the join token is unknown, expired, used, or for another machine";
+                let name = name.as_ref().map(TokenName::as_str);
+                self.health.credentials.note_refusal("peer", name, Some(&caller.origin), why);
+            }
+        })
     }
 
     fn accepts_key(&self, subject: &Subject) -> bool {
@@ -165,7 +190,7 @@ impl PeerServer {
         // A long poll must not keep an old state in memory.
         drop(state);
         match (request, &caller.credential) {
-            (RpcRequest::Enrol(request), _) => Box::pin(self.certificates.enrol(*request)).await,
+            (RpcRequest::Enrol(request), _) => Box::pin(self.enrol(caller, *request)).await,
             (RpcRequest::CheckIn { status, known }, Credential::Machine(certificate)) => {
                 Box::pin(self.certificates.check_in(certificate, status, known)).await
             }

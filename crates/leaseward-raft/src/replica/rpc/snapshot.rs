@@ -11,6 +11,7 @@ use crate::net::wire::RpcResponse;
 use crate::replica::log::RaftLog;
 use crate::replica::rpc::{PeerServer, failed};
 use crate::runtime::background;
+use crate::storage::cache::Cache;
 use crate::storage::snapshot::SnapshotHead;
 use crate::stored::{LogPosition, StoredMembership, Vote};
 use crate::types::SnapshotFile;
@@ -40,8 +41,10 @@ impl PeerServer {
             return failed(Code::MalformedMessage, "invalid snapshot transfer ID");
         }
         let snapshots = self.snapshots.clone();
+        let cache = self.health.disk().cache().filter(|_| !self.health.disk().has_space_for(size));
         let resume = move || {
             snapshots.forget_incoming(&transfer).ok();
+            cache.inspect(Cache::free_space);
             std::fs::metadata(snapshots.incoming(&transfer)).map_or(0, |meta| meta.len())
         };
         let received = background::blocking(resume).await.unwrap_or(0);
@@ -87,11 +90,11 @@ impl PeerServer {
         let read = background::blocking(move || {
             // A chunk whose response was lost may not be synced yet.
             std::fs::File::open(&received_path)?.sync_all()?;
-            snapshots.read(&received_path).map(|(head, _)| head)
+            snapshots.read(&received_path)
         });
         let read = read.await;
-        let head = match read {
-            Ok(Ok(head)) => head,
+        let (head, state) = match read {
+            Ok(Ok(read)) => read,
             Err(error) => return failed(Code::Internal, error.to_string()),
             Ok(Err(error)) => {
                 warn!(%error, "cannot read the snapshot received from the leader; it will be transferred again");
@@ -102,11 +105,11 @@ impl PeerServer {
 
         // The core purges the log during the installation, so the snapshot gets its final name first. Otherwise a crash
         // could leave neither. An outdated snapshot is not adopted, and the core ignores it.
-        let snapshots = self.snapshots.clone();
+        let (snapshots, applied) = (self.snapshots.clone(), head.applied.clone());
         let adopted = background::blocking(move || {
-            let newer = |(_, newest): (_, SnapshotHead)| head.applied.position > newest.applied.position;
+            let newer = |(_, newest): (_, SnapshotHead)| applied.position > newest.applied.position;
             snapshots.newest_head().and_then(|newest| match newest.is_none_or(newer) {
-                true => snapshots.adopt(&path, &head.applied),
+                true => snapshots.adopt(&path, &applied),
                 false => Ok(SnapshotFile { size: std::fs::metadata(&path)?.len(), path }),
             })
         });
@@ -121,9 +124,12 @@ impl PeerServer {
             last_membership: membership.into(),
             snapshot_id: transfer.to_owned(),
         };
+        self.snapshots.swap_received(Some((snapshot.path.clone(), head, state)));
         let snapshot = Snapshot { meta, snapshot: Box::new(snapshot) };
         core.log.word().give_to_all();
-        match core.raft.install_full_snapshot(vote.into(), snapshot).await {
+        let installed = core.raft.install_full_snapshot(vote.into(), snapshot).await;
+        self.snapshots.swap_received(None);
+        match installed {
             Ok(response) => RpcResponse::SnapshotInstalled { vote: response.vote.into() },
             Err(error) => failed(Code::Internal, error.to_string()),
         }

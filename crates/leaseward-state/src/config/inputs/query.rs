@@ -35,10 +35,22 @@ pub(super) fn selected_machines<'a>(state: &'a State, reads: &'a TableReads) -> 
 
 pub(super) fn machine_inputs(state: &State, reads: &TableReads) -> BTreeMap<String, MachineInput> {
     let input = |(name, machine): (&str, &Machine)| {
-        let (address, labels) = (machine.profile.address.clone(), machine.profile.labels.clone());
+        let labels = machine.profile.labels.iter().map(|(key, value)| (one_line(key), one_line(value))).collect();
+        let address = address_of(machine);
         (name.to_owned(), MachineInput { name: name.into(), address, labels, state: machine_state(machine).into() })
     };
     selected_machines(state, reads).into_iter().map(input).collect()
+}
+
+/// A member declares its own labels, which must not add a line to a file on another machine. They are not refused when
+/// it registers, because that would stop an agent whose settings were accepted before.
+fn one_line(text: &str) -> String {
+    text.replace(|c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}'), " ")
+}
+
+/// Returns a machine's address without any character that could end a word in a file.
+fn address_of(machine: &Machine) -> String {
+    machine.profile.address.replace(|c: char| !c.is_alphanumeric() && !".:-_[]%".contains(c), "_")
 }
 
 pub(super) fn machine_state(machine: &Machine) -> &'static str {
@@ -90,7 +102,7 @@ fn placed(state: &State, name: &str, phase: &str, machine: Option<&MachineName>,
     PlacedInput {
         name: name.into(),
         machine: machine.map(ToString::to_string),
-        address: machine.and_then(|name| state.machine(name)).map(|machine| machine.profile.address.clone()),
+        address: machine.and_then(|name| state.machine(name)).map(address_of),
         addresses: host.iter().flat_map(|server| &server.spec.addresses).map(|address| address.ip.clone()).collect(),
         state: phase.into(),
         ..PlacedInput::default()

@@ -47,6 +47,15 @@ impl State {
         })
     }
 
+    /// Returns the sets whose newest version reads keys by the rights of this token.
+    #[doc(hidden)]
+    pub fn sets_reading_keys_as<'a>(&'a self, token: &'a TokenName) -> impl Iterator<Item = &'a SetName> {
+        self.sets().filter(|(name, _)| !self.policy_prefixes(name).is_empty()).filter_map(move |(name, set)| {
+            let rights = self.config.rights.get(&(name.clone(), set.versions.get(&set.head)?.manifest))?;
+            (rights.token.as_ref() == Some(token)).then_some(name)
+        })
+    }
+
     /// Checks that a caller may read the keys of every set to which a command publishes.
     ///
     /// # Errors

@@ -4,9 +4,12 @@
 //! - The sweep stays behind the settled revision, so that a node can still derive the result of a recent transaction.
 //! - A command sweeps a number of records that is bounded by its own size, and more than it adds.
 
+use crate::feature::KEY_SWEEPS;
 use crate::kv::KvStore;
 use crate::kv::error::KvError;
-use crate::limits::keys::{RECORD_OVERHEAD_BYTES, SETTLED_AFTER_BYTES, SETTLED_AFTER_MS, SWEPT_PER_COMMAND};
+use crate::limits::keys::{
+    RECORD_OVERHEAD_BYTES, SETTLED_AFTER_BYTES, SETTLED_AFTER_MS, SWEPT_PER_COMMAND, SWEPT_PER_REQUEST,
+};
 use crate::policy::history::HistoryLimits;
 use crate::policy::query::history_limits;
 use crate::state::State;
@@ -49,6 +52,28 @@ pub(super) fn follow(state: &mut State) {
 pub(super) fn sweep_after_write(store: &mut KvStore, limits: HistoryLimits, written: u64) {
     store.head.edit().written += written;
     sweep(store, limits, 2 * written / RECORD_OVERHEAD_BYTES);
+}
+
+impl State {
+    /// Returns whether `KvCommand::Sweep` would free some history of keys, now or once that history has settled.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_keys_to_sweep(&self) -> bool {
+        let (store, old_bytes) = (&self.kv, self.kv.history.index().old_bytes);
+        let is_compacted = old_bytes > 0 && store.head.swept.0 < store.compacted();
+        (is_compacted || old_bytes > history_limits(self).bytes)
+            && store.head.import.is_none()
+            && self.feature_level() >= KEY_SWEEPS
+    }
+}
+
+pub(super) fn sweep_on_request(state: &mut State) {
+    let (limits, store) = (history_limits(state), &mut state.kv);
+    // The current revision is never compacted. If it deleted many keys, only a newer one lets their values go.
+    if store.history.index().old_bytes > limits.bytes && store.head.swept.0 == store.revision() {
+        store.head.edit().changes += 1;
+    }
+    sweep(store, limits, SWEPT_PER_REQUEST);
 }
 
 /// While the history is too large, this also moves the compaction point.

@@ -7,13 +7,14 @@ use crate::kv::command::{granted_ms, granted_ttl};
 use crate::kv::error::KvError;
 use crate::kv::spec::Bytes;
 use crate::kv::{KeyLease, KvStore};
+use crate::limits::TTL_MS_MAX;
 use crate::limits::keys::{KEY_LEASES_MAX, KEY_TTL_SECONDS, RESERVE_THRESHOLD_LEASES, RESERVED_LEASES};
-use crate::limits::{MACHINES_MAX, SESSIONS_MAX, TTL_MS_MAX};
 use crate::name::TokenName;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::session::apply::{finish_sessions, new_session};
 use crate::session::{Owner, SessionEnd, check_ttl};
+use crate::shares::Pool;
 use crate::state::State;
 use crate::token::{REVISION_BITS, SessionId};
 
@@ -29,7 +30,7 @@ pub(super) fn grant(state: &mut State, id: i64, ttl: i64, owner: Option<&TokenNa
         return Err(KvError::LeaseExists(id).into());
     }
     // Key leases leave sessions free for machines and for lease holders.
-    if !has_capacity(&state.kv, owner) || state.sessions.len() >= SESSIONS_MAX - 2 * MACHINES_MAX {
+    if !has_capacity(&state.kv, owner) || state.sessions.len() >= Pool::Sessions.limit() {
         return Err(KvError::TooManyLeases.into());
     }
 
