@@ -66,6 +66,7 @@ mod publications;
 mod recipes;
 mod recovery;
 mod replay;
+mod request_memory;
 mod run;
 mod scenario;
 mod server_actions;

@@ -20,6 +20,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::config::spec::SetPolicy;
+use crate::limits::{SPEC_SEPARATORS_MAX, SPEC_TEXT_BYTES_MAX};
 use crate::model::policy_file::PolicyFile;
 use crate::model::{Policy, Problem};
 use crate::notify::spec::ReceiverFile;
@@ -131,6 +132,15 @@ impl Spec {
     /// # Errors
     /// The first problem, with its line.
     pub fn parse(kind: Kind, text: &str) -> Result<Self, Box<Problem>> {
+        let separators = || text.bytes().filter(|byte| b"=,.[{\n".contains(byte)).count();
+        if text.len() > SPEC_TEXT_BYTES_MAX || separators() > SPEC_SEPARATORS_MAX {
+            let detail = format!(
+                "a spec file may have at most {} KiB, and {SPEC_SEPARATORS_MAX} lines, keys and values: move long \
+                 scripts and lists into files",
+                SPEC_TEXT_BYTES_MAX >> 10
+            );
+            return Err(crate::problem::of(leaseward_state::Code::BodyTooLarge, detail).into());
+        }
         match kind {
             Kind::Policy => PolicyFile::from_toml(text).map(Self::Policy),
             Kind::Receiver => ReceiverFile::from_toml(text).map(Self::Receiver),

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::access::caller::Caller;
 use crate::access::source::Source;
-use crate::limits::{KEY_BYTES_MAX, WAIT_MAX};
+use crate::limits::{JSON_BYTES_PER_VALUE, JSON_VALUES_BASE, KEY_BYTES_MAX, WAIT_MAX};
 use crate::model::Duration;
 use crate::response::Fault;
 use crate::{problem, suggest};
@@ -93,7 +93,26 @@ pub(crate) fn bytes(read: Result<Bytes, BytesRejection>) -> Result<Bytes, Fault>
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
+    let max = JSON_VALUES_BASE + bytes.len() / JSON_BYTES_PER_VALUE;
+    if bytes.len() > max && count_values(bytes) > max {
+        let detail = format!("a body of {} bytes may have at most {max} values: send fewer at a time", bytes.len());
+        return Err(problem::of(Code::BodyTooLarge, detail).into());
+    }
     serde_json::from_slice(bytes).map_err(bad_body)
+}
+
+/// Returns about how many values a JSON text has, without parsing it.
+fn count_values(json: &[u8]) -> usize {
+    let (mut count, mut is_in_string, mut bytes) = (0, false, json.iter());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            b',' | b'[' | b'{' if !is_in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 fn bad_body(error: serde_json::Error) -> Fault {
@@ -515,6 +534,11 @@ pub(crate) fn digest(text: &str) -> Result<Digest, Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn values_are_counted_outside_strings() {
+        assert_eq!(count_values(br#"{"a,[":[1,2,{"b\",":"\\"},3]}"#), 6);
+    }
 
     #[test]
     fn fences_tags_and_keys_are_read() {

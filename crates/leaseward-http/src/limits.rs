@@ -132,6 +132,21 @@ pub(crate) const KV_BODY_BYTES_MAX: usize = 3 << 20;
 /// Bytes of keys after which a page of a list ends, because one key can be as large as a command.
 pub(crate) const KV_PAGE_BYTES: usize = 1 << 20;
 
+/// Maximum size of one spec file, in bytes: four times the largest spec.
+pub(crate) const SPEC_TEXT_BYTES_MAX: usize = 256 << 10;
+
+/// Maximum lines, keys and values of a spec file, counted by their separators. Parsing takes up to 500 bytes for each.
+pub(crate) const SPEC_SEPARATORS_MAX: usize = 32_768;
+
+/// The values that any JSON body may have. A parsed value takes far more memory than the two bytes of `1,`.
+pub(crate) const JSON_VALUES_BASE: usize = 16_384;
+
+/// A body may have one more value for every so many bytes.
+pub(crate) const JSON_BYTES_PER_VALUE: usize = 12;
+
+/// The errors after which a spec folder is not checked further.
+pub(crate) const APPLY_ERRORS_MAX: usize = 1_000;
+
 /// Maximum size of the changes of a spec folder, in bytes: thousands of commented specs.
 pub(crate) const APPLY_BYTES_MAX: usize = 16 << 20;
 

@@ -21,6 +21,9 @@ pub const REQUESTS_PER_CONNECTION_MAX: usize = 4_096;
 /// socket.
 pub const QUESTIONS_BYTES_MAX: usize = 32 << 20;
 
+/// Largest request of a client that is not content or a flat list, in bytes: the largest command, with room to spare.
+pub(crate) const STRUCTURED_REQUEST_BYTES_MAX: usize = 2 << 20;
+
 /// Largest request that counts as small, in bytes: renewals, reads and most commands.
 pub const SMALL_QUESTION_BYTES_MAX: usize = 64 << 10;
 

@@ -19,7 +19,7 @@ use crate::config::routes::policy::check_key_removal;
 use crate::desired::secrets::changed_keys;
 use crate::desired::{Kind, Spec};
 use crate::extract::{Body, NoParams, Params, Write};
-use crate::limits::{APPLY_BYTES_MAX, COMPARISON_PAUSE};
+use crate::limits::{APPLY_BYTES_MAX, APPLY_ERRORS_MAX, COMPARISON_PAUSE};
 use crate::model::Problem;
 use crate::problem;
 use crate::response::{At, Fault};
@@ -180,6 +180,9 @@ async fn pending(
             Ok(change) => changes.extend(change),
             Err(Fault::Problem(problem)) => errors.push(Problem { part: Some(index), ..*problem }),
             Err(other) => return Err(other),
+        }
+        if errors.len() == APPLY_ERRORS_MAX {
+            break;
         }
         // Parsing a large folder must not delay this thread's other requests.
         tokio::task::yield_now().await;

@@ -8,7 +8,9 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use leaseward_state::Code;
 use leaseward_state::command::Condition;
 use leaseward_state::feature::AUDITED_KEYS;
-use leaseward_state::internal::kv::{Compare, Delete, KeyRange, KvCommand, Op, Put, Relation, Target, Txn, TxnOutcome};
+use leaseward_state::internal::kv::{
+    Compare, Delete, KeyRange, KvCommand, Op, Put, REQUEST_BYTES_MAX, Relation, Target, Txn, TxnOutcome,
+};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -153,8 +155,14 @@ async fn put(
         (None, Some(bytes)) => bytes.0,
         _ => return Err(invalid("give exactly one of `value` and `value_base64`").into()),
     };
+    let key = request.key()?;
+    if key.key.len() + value.len() > REQUEST_BYTES_MAX {
+        let detail =
+            format!("a key and its value may have at most {REQUEST_BYTES_MAX} bytes: publish a larger file as config");
+        return Err(crate::problem::of(leaseward_state::Code::LimitReached, detail).into());
+    }
     let put = |keys: KeyRange| Op::Put(Put { key: keys.key, value: value.into(), ..Put::default() });
-    commit(&api, &request, &write, request.key()?, put).await
+    commit(&api, &request, &write, key, put).await
 }
 
 /// Deletes a key, if it exists.

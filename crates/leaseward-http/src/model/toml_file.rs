@@ -13,6 +13,12 @@ use toml::de::{DeTable, DeValue};
 use super::Problem;
 use crate::{problem, suggest};
 
+/// No table of a valid file has a longer path. The keys below one are not located.
+const PARENT_BYTES_MAX: usize = 256;
+
+/// How much of the text after an error is parsed to find its key.
+const CONTEXT_BYTES: usize = 8 << 10;
+
 /// A key with its dotted path, and the byte ranges of its name and its value.
 struct Key {
     path: String,
@@ -27,6 +33,8 @@ fn keys(text: &str) -> Vec<Key> {
 fn keys_of(table: DeTable<'_>) -> Vec<Key> {
     fn collect(parent: &str, value: &DeValue<'_>, all: &mut Vec<Key>) {
         match value {
+            // Each key would copy the path.
+            _ if parent.len() > PARENT_BYTES_MAX => {}
             DeValue::Table(table) => {
                 for (key, value) in table {
                     let path = format!("{parent}{}", key.get_ref());
@@ -55,10 +63,10 @@ pub fn line_of(text: &str, message: &str) -> Option<usize> {
 }
 
 fn named_key<'a>(all: &'a [Key], text: &str, message: &str) -> Option<&'a Key> {
-    let mut names = message.split(':').take(1).chain(message.split('`').skip(1).step_by(2));
+    let mut names = message.split(':').take(1).chain(message.split('`').skip(1).step_by(2)).take(64);
     let mut found = names.find_map(|name| {
         // A missing key is reported at its table.
-        let name = name.split(' ').next()?;
+        let name = name.split(' ').next().filter(|name| name.len() <= 2 * PARENT_BYTES_MAX)?;
         std::iter::successors(Some(name), |name| Some(name.rsplit_once('.')?.0))
             .map(|name| all.iter().filter(|key| key.path == name).collect::<Vec<_>>())
             .find(|found| !found.is_empty())
@@ -143,7 +151,9 @@ fn describe(text: &str, error: &toml::de::Error, code: Code) -> (Option<usize>, 
         false => suggest::problem(error.message(), code),
     });
     let Some(span) = span_of(error) else { return (None, problem) };
-    let (all, line) = (keys(text), line_at(text, span.start));
+    // The parser would collect every further error.
+    let near = &text[..text.floor_char_boundary(span.start + CONTEXT_BYTES)];
+    let (all, line) = (keys(near), line_at(text, span.start));
     let start = text.split_inclusive('\n').take(line - 1).map(str::len).sum();
     let key =
         key_at(&all, span.start).or_else(|| all.iter().find(|key| (start..=span.start).contains(&key.name.start)));

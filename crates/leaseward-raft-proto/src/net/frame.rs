@@ -95,6 +95,16 @@ pub async fn body<T: DeserializeOwned>(
     head: Head,
     stall_timeout: Option<Duration>,
 ) -> Result<T, FrameError> {
+    Ok(codec::decode(kind.name, &payload(stream, kind, head, stall_timeout).await?)?)
+}
+
+/// As [`body`], but does not decode the payload.
+pub(crate) async fn payload(
+    stream: &mut (impl AsyncRead + Unpin),
+    kind: Kind,
+    head: Head,
+    stall_timeout: Option<Duration>,
+) -> Result<Vec<u8>, FrameError> {
     // Memory grows only as bytes arrive.
     let mut payload = Vec::with_capacity(head.size.min(64 << 10));
     let mut stream = stream.take(head.size as u64);
@@ -110,7 +120,7 @@ pub async fn body<T: DeserializeOwned>(
     }
 
     codec::open_body(kind, &head.bytes, &payload)?;
-    Ok(codec::decode(kind.name, &payload)?)
+    Ok(payload)
 }
 
 /// Returns the bytes of one frame.

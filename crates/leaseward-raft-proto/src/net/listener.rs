@@ -13,8 +13,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Duration, Instant, sleep, timeout};
 use tracing::{debug, warn};
 
-use self::admission::Admission;
-use crate::codec::Kind;
+use self::admission::{Admission, refuse_oversized};
+use crate::codec::{self, Kind};
 use crate::limits::{
     CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, IDLE_TIMEOUT, REQUESTS_PER_CONNECTION_MAX,
 };
@@ -267,7 +267,13 @@ async fn exchange<S: Serve>(
         let head = frame::head(&mut read, kind).await?;
         let in_progress = slot.request();
         let reservation = inbox.reserve(head.size).await;
-        let (id, request): (u64, RpcRequest) = frame::body(&mut read, kind, head, inbox.stall_timeout()).await?;
+        let payload = frame::payload(&mut read, kind, head, inbox.stall_timeout()).await?;
+        if let Some((id, refusal)) = refuse_oversized(&payload).filter(|_| hello.node.is_none()) {
+            responses.send(encode(kind, id, &refusal)).await.ok();
+            continue;
+        }
+        let (id, request): (u64, RpcRequest) = codec::decode(kind.name, &payload)?;
+        drop(payload);
 
         if !serve.still_admits(&caller) {
             // A node that forwarded its own removal still waits for the result.
@@ -472,6 +478,31 @@ mod tests {
             frame::read::<(u64, RpcResponse)>(&mut responses, kind).await.expect("a response once the budget is free");
         }
         sender.await.expect("all requests were sent");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_content_and_flat_lists_may_be_large() {
+        let kind = frame::message(HELLO.purpose);
+        let (mut stream, _served) = client(&Arc::new(Blobs::default()), &ClientBudget::default()).await;
+        let (digest, digests) = (Digest([1; 32]), vec![Digest([1; 32]); BLOB / 32]);
+        let command = leaseward_state::Command::OpenSession { name: "a".repeat(BLOB), ttl_ms: 1 };
+        let renewal = crate::net::wire::Renewal { session: leaseward_state::SessionId(1), known: Default::default() };
+        let told = crate::net::wire::AgentQueryResult::Tree(vec![0; BLOB].into());
+        for (request, is_refused) in [
+            (RpcRequest::Propose(command.into()), true),
+            (RpcRequest::SnapshotPiece { transfer: String::new(), offset: 0, bytes: vec![0; BLOB] }, true),
+            (RpcRequest::Renew(vec![renewal; BLOB / 16]), false),
+            (RpcRequest::MissingBlobs(digests.clone()), false),
+            (RpcRequest::GetFrames(digests), false),
+            (RpcRequest::PutBlobs(vec![(digest, vec![0; BLOB])]), false),
+            (RpcRequest::PutFrames(vec![(digest, vec![0; BLOB].into())]), false),
+            (RpcRequest::PutDelta(vec![0; BLOB].into()), false),
+            (RpcRequest::Answered { id: 1, told }, false),
+        ] {
+            frame::write(&mut stream, kind, &(7_u64, request)).await.expect("sent");
+            let (id, response): (u64, RpcResponse) = frame::read(&mut stream, kind).await.expect("a response");
+            assert_eq!((id, matches!(response, RpcResponse::Failed { .. })), (7, is_refused));
+        }
     }
 
     #[tokio::test(start_paused = true)]

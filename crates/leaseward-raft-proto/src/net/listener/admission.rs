@@ -2,16 +2,18 @@
 //!
 //! Invariants:
 //! - Renewals, pings and the requests of nodes never wait here.
-//! - Only watches and content are refused, and never on a connection that has carried a renewal.
+//! - Under load, only watches and content are refused, and never on a connection that has carried a renewal.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use leaseward_state::Code;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::limits::{BUSY_RETRY_MS, CLIENT_READ_WAITS_MAX};
+use crate::codec;
+use crate::limits::{BUSY_RETRY_MS, CLIENT_READ_WAITS_MAX, STRUCTURED_REQUEST_BYTES_MAX};
 use crate::net::slots::Slot;
 use crate::net::slots::shares::Traffic;
 use crate::net::throttle::Throttle;
@@ -87,6 +89,18 @@ impl Admission {
     pub(super) async fn write(&self, writer: Pin<&mut impl Future<Output = ()>>) {
         self.throttle.run_if(|| self.downloads.load(Ordering::Relaxed) && !self.renews(), writer).await;
     }
+}
+
+/// Refuses a large request before it is decoded, unless it takes about as much memory as its encoding. Returns its ID.
+pub(super) fn refuse_oversized(payload: &[u8]) -> Option<(u64, RpcResponse)> {
+    /// The positions in [`RpcRequest`] of renewals, lists of digests, content, and an agent's result of a query.
+    const FLAT_VARIANTS: [u32; 7] = [10, 16, 18, 21, 23, 24, 28];
+
+    let (id, variant): (u64, u32) = codec::decode("request", payload.get(..12)?).ok()?;
+    (payload.len() > STRUCTURED_REQUEST_BYTES_MAX && !FLAT_VARIANTS.contains(&variant)).then(|| {
+        let why = format!("the request exceeds the limit of {STRUCTURED_REQUEST_BYTES_MAX} bytes");
+        (id, RpcResponse::Failed { code: Code::LimitReached.into(), why })
+    })
 }
 
 /// Returns whether a request is a watch or a transfer, which can occupy its connection for long.
