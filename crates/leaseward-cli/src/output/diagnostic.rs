@@ -1,6 +1,7 @@
 //! The error type of every command: a code, a message, a cause, hints and an exit code.
 
 use std::fmt;
+use std::sync::Arc;
 
 use leaseward_http::internal::Reason;
 use leaseward_state::Code;
@@ -19,8 +20,8 @@ pub(crate) struct Diagnostic {
     pub(crate) message: String,
     causes: Vec<String>,
     hints: Vec<String>,
-    /// An earlier request of the command that has changed the cluster.
-    earlier_change: Option<Box<str>>,
+    /// An earlier request of the command that has changed the cluster. A thin pointer keeps every `Result` small.
+    earlier_change: Option<Arc<String>>,
     exit: u8,
 }
 
