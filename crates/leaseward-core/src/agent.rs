@@ -31,9 +31,9 @@ use leaseward_os::internal::{TaskSet, spawn, spawn_blocking};
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::machine::MachineProfile;
-use leaseward_state::server::{Certificate, FenceLevel};
+use leaseward_state::server::FenceLevel;
 use leaseward_state::session::Incarnation;
-use leaseward_state::{Code, Command, ServerName};
+use leaseward_state::{Code, Command};
 use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -52,17 +52,15 @@ use crate::machine::handle::Requests;
 use crate::machine::reporter::Reporter;
 use crate::machine::{AgentContext, update_profile};
 use crate::server::agent::actions::Actions;
+use crate::server::agent::grants::sweep;
 use crate::server::agent::hand_over::HandOver;
 use crate::server::agent::kills::Kills;
-use crate::server::agent::{Ended, Reconciler, disks, network};
+use crate::server::agent::{Ended, SessionLoop, disks, network};
 use crate::{capabilities, config};
 
 pub use crate::machine::handle::AgentHandle;
 pub use crate::machine::{AgentConfig, readiness};
 pub use crate::server::outage;
-
-/// How long an agent waits for the proof that its servers are dead before it opens a new session without it.
-const SWEEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often the agent checks for overdue servers before it opens the watchdog.
 const OVERDUE_POLL: Duration = Duration::from_millis(100);
@@ -351,7 +349,7 @@ impl Agent {
             let context = AgentContext { config, client, supervisor, keeper, fence: self.profile.fence };
             let stop_tasks = stop_requested.child_token();
             let _tasks = capabilities::start_agents(&context, &self.tasks, &stop_tasks);
-            let reconciler = Reconciler {
+            let session_loop = SessionLoop {
                 config,
                 client,
                 supervisor,
@@ -366,7 +364,7 @@ impl Agent {
             };
 
             let (ended, is_ours) = tokio::select! {
-                ended = reconciler.run(&adopted, stop) => (ended, true),
+                ended = session_loop.run(&adopted, stop) => (ended, true),
                 () = session.until_foreign(config, client, &self.file, &self.host) => (Ended::SessionOver, false),
             };
             stop_tasks.cancel();
@@ -426,7 +424,8 @@ impl Agent {
         }
 
         // Without a saved session of this boot, there may be servers whose records are lost.
-        let (certificates, is_complete) = self.sweep(adopted).await;
+        adopted.clear();
+        let (certificates, is_complete) = sweep(&self.supervisor).await;
         let has_rebooted = self.file.read().is_some_and(|saved| saved.boot_id != self.boot_id);
         let has_all_records =
             has_rebooted || previous.as_ref().is_some_and(|previous| previous.had_session() && !previous.lost_records);
@@ -492,39 +491,6 @@ impl Agent {
             run_mark: Some(self.run_mark.clone()),
             ..SavedSession::default()
         }
-    }
-
-    /// Kills every server of an earlier run. Returns the death certificates that arrived in time, and whether every
-    /// server has one.
-    async fn sweep(&self, adopted: &mut Vec<Adopted>) -> (Vec<(ServerName, Certificate)>, bool) {
-        adopted.clear();
-        let mut kills = TaskSet::new();
-        let Ok(instances) = self.supervisor.status().await else { return (Vec::new(), false) };
-        for server in instances {
-            let supervisor = self.supervisor.clone();
-            kills.spawn(async move {
-                let end = timeout(SWEEP_TIMEOUT, supervisor.end(&server.server, server.token)).await;
-                (server.server, end)
-            });
-        }
-
-        let (mut proofs, mut is_complete) = (Vec::new(), true);
-        while let Some(ended) = kills.join_next().await {
-            match ended {
-                Ok((server, Ok(Ok(certificate)))) => proofs.push((server, certificate)),
-                Ok((_, Ok(Err(leaseward_node::Error::NotHere { .. })))) => {}
-                Ok((server, Ok(Err(error)))) => {
-                    warn!(%server, %error, "failed to confirm that the server stopped");
-                    is_complete = false;
-                }
-                Ok((server, Err(_))) => {
-                    warn!(%server, "timed out confirming that the server stopped");
-                    is_complete = false;
-                }
-                Err(_) => is_complete = false,
-            }
-        }
-        (proofs, is_complete)
     }
 }
 

@@ -10,8 +10,10 @@ use leaseward_state::SessionId;
 pub use crate::agent::address_book::AddressBook;
 pub use crate::agent::identity::saved_machine_name;
 pub use crate::agent::own_node::OwnNode;
+pub use crate::agent::reports::send as send_reports;
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
+pub use crate::client::acquire::default_stop_budget;
 use crate::client::clock::Moment;
 pub use crate::client::cluster_id::{pin_conflict, read_id};
 use crate::client::keepalive::{Keeper, KeeperOptions};
@@ -21,6 +23,10 @@ pub use crate::notify::leader::{LostVersions, run_notifications};
 pub use crate::notify::term::Sender;
 pub use crate::problems::links::watch_links;
 pub use crate::problems::quorum::watch_quorum;
+pub use crate::server::agent::grants::sweep;
+pub use crate::server::agent::kills::Kills;
+pub use crate::server::agent::server_loop::{LoopContext, ServerLoop, Wakeup};
+pub use crate::server::agent::supervise::Supervise;
 pub use crate::server::leader::fence_hook::{HookRunner, LostInstance, run_fence_hooks};
 pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
@@ -55,6 +61,12 @@ pub mod problems {
 #[must_use]
 pub fn named_cluster(client: Client, name: &str) -> Cluster {
     cluster::named(client, name.to_owned())
+}
+
+/// Returns how long before its session's deadline a machine begins to stop its servers.
+#[must_use]
+pub fn agent_stop_budget(ttl: Duration, has_control_script: bool) -> Duration {
+    crate::server::outage::stop_budget(ttl, has_control_script)
 }
 
 /// Like [`Keeper::start`], and renews as the manager of a machine with a control script does.

@@ -152,6 +152,20 @@ pub enum SafetyRule {
     WitnessHandover,
     /// The heartbeats of a distant follower count, although their responses take longer than the interval.
     DistantHeartbeat,
+    /// An agent considers its orders again in every pass.
+    OrderRepeat,
+    /// A server starts only under a renewal that lists its token.
+    StartGrant,
+    /// A server's deadline counts from the sending of an acknowledged renewal.
+    ExtendAcknowledged,
+    /// A renewal extends the deadlines of only the instances that it lists.
+    ExtendHeld,
+    /// A token is retired before its instance is reported gone.
+    RetireFirst,
+    /// An agent reports the instances of an earlier session as gone only once they are.
+    SweepComplete,
+    /// An agent that cannot renew stops its servers before the kernel kills them.
+    StopInTime,
 }
 
 #[cfg(feature = "mutants")]

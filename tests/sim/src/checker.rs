@@ -29,6 +29,7 @@ use leaseward_state::config::Digest;
 use crate::clocks::At;
 use crate::trace::Trace;
 
+pub(crate) use executions::ServerFault;
 pub use executions::{LocalInstance, Shim};
 pub use holders::{Hold, Write};
 pub use registers::RegisterResponse;
@@ -60,6 +61,8 @@ struct Inner {
     executing: usize,
     stuck: BTreeSet<usize>,
     stuck_server: Option<ServerName>,
+    ignores_stop_signals: BTreeMap<usize, bool>,
+    server_faults: BTreeMap<usize, ServerFault>,
     newest_valid: BTreeMap<LeaseName, FencingToken>,
     writes: Vec<Write>,
     accepted: BTreeMap<LeaseName, FencingToken>,

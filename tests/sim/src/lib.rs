@@ -23,6 +23,7 @@ pub mod net;
 pub mod panics;
 pub mod report;
 pub mod scenario;
+mod supervisor;
 pub mod trace;
 pub mod voter;
 pub mod workload;

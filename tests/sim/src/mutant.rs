@@ -9,38 +9,28 @@ pub enum Mutant {
     /// One of the rules of leases, reads, retries, deposed leaders, changes of voters, old disks and upgrades, in the
     /// code that ships.
     Lease(Rule),
-    /// A rule of the write path, timers, services, placement, groups, access tokens, keys or restores, in the code that
-    /// ships.
+    /// A rule of the agent, the write path, timers, services, placement, groups, access tokens, keys or restores, in the
+    /// code that ships.
     Capability(SafetyRule),
     /// R7: what a lease guards refuses a smaller token. In the model of a receiver.
     Receiver,
     /// R7, where the cluster itself is what a lease guards: a write counts only under the current token.
     Tokens,
-    /// The fence: the timer is armed before the server is started. In the model of an agent.
+    /// The fence: the timer is armed before the server is started. In the model of a supervisor.
     Arm,
-    /// The fence: the deadline counts from the sending of the renewal. In the model of an agent.
-    Sending,
     /// The fence: no other machine gets the server before the grace period is over. The leader's clock runs fast.
     Grace,
-    /// The fence: an order is a hint, the grant is the authority. In the model of an agent.
-    Grant,
-    /// The fence: nothing is started under a token whose end was reported. In the model of an agent.
-    Retire,
-    /// The fence: renewals extend the timers of only the instances that they name. In the model of an agent.
-    Held,
-    /// The fence: an instance is reported dead only once it is, and its resources are gone. In the model of an agent.
+    /// The fence: an instance is reported dead only once it is, and its resources are gone. In the model of a supervisor.
     Certificate,
     /// The fence: an instance's timer keeps running while its machine is suspended. In the model of a kernel.
     Timer,
     /// The fence: an address that is not refreshed expires by itself. In the model of a kernel.
     Address,
-    /// The fence: an agent reports an earlier session's instances as gone only once they are. In the model of an agent.
-    Sweep,
-    /// The fence: a watchdog is petted while nothing is overdue. In the model of an agent.
+    /// The fence: a watchdog is petted while nothing is overdue. In the model of a supervisor.
     Watchdog,
     /// A version is durable before it is live. In the model of a member's disk.
     Tree,
-    /// Members advance to the newest version. In the model of an agent, which receives each set only once.
+    /// Members advance to the newest version. In the model of a member, which receives each set only once.
     Newest,
     /// What is acknowledged is durable. In the model of a disk: its syncs do nothing.
     Sync,
@@ -70,14 +60,16 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("R7", Mutant::Receiver),
     ("R7-writes", Mutant::Tokens),
     ("fence-arm", Mutant::Arm),
-    ("fence-sending", Mutant::Sending),
+    ("fence-sending", Mutant::Capability(SafetyRule::ExtendAcknowledged)),
     ("fence-grace", Mutant::Grace),
-    ("fence-grant", Mutant::Grant),
-    ("fence-retire", Mutant::Retire),
-    ("fence-held", Mutant::Held),
+    ("fence-grant", Mutant::Capability(SafetyRule::StartGrant)),
+    ("fence-retire", Mutant::Capability(SafetyRule::RetireFirst)),
+    ("fence-held", Mutant::Capability(SafetyRule::ExtendHeld)),
     ("fence-certificate", Mutant::Certificate),
-    ("fence-sweep", Mutant::Sweep),
+    ("fence-sweep", Mutant::Capability(SafetyRule::SweepComplete)),
     ("fence-watchdog", Mutant::Watchdog),
+    ("order-repeat", Mutant::Capability(SafetyRule::OrderRepeat)),
+    ("stop-in-time", Mutant::Capability(SafetyRule::StopInTime)),
     ("fence-timer", Mutant::Timer),
     ("fence-address", Mutant::Address),
     ("read", Mutant::Lease(Rule::Read)),

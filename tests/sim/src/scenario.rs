@@ -14,6 +14,7 @@ mod liveness;
 mod notifications;
 mod recovery;
 mod replicas;
+mod servers;
 mod sites;
 mod tolerated;
 mod voters;

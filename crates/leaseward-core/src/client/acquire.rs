@@ -275,6 +275,12 @@ impl LeaseRequest {
     }
 }
 
+/// Returns how long before its deadline a lease is reported as lost, unless the program chooses.
+#[must_use]
+pub fn default_stop_budget(ttl: Duration) -> Duration {
+    ttl / 4
+}
+
 impl Timing {
     fn checked(lease: &LeaseName, ttl: Duration, stop_budget: Option<Duration>, stall_limit: Duration) -> Result<Self> {
         let ttl_ms = millis(ttl);
@@ -284,7 +290,7 @@ impl Timing {
 
         // The holder must not count a fraction of a millisecond that the leader never learns.
         let ttl = Duration::from_millis(ttl_ms);
-        let stop_budget = stop_budget.unwrap_or(ttl / 4);
+        let stop_budget = stop_budget.unwrap_or(default_stop_budget(ttl));
         let now = Moment::now();
         let valid_for = Validity::from_send(now, ttl).remaining_at(&now);
         let budget_max = valid_for - ttl / RENEWALS_PER_TTL - RENEWAL_HEADROOM.min(ttl / 5);

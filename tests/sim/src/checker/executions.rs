@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use leaseward::{FencingToken, ServerName};
 use leaseward_raft::runtime::clock::ClockKind;
+use leaseward_state::server::ServerSpec;
 
 use super::Checker;
 use crate::clocks::At;
@@ -22,6 +23,8 @@ pub struct Shim {
     pub server: ServerName,
     /// The token.
     pub token: FencingToken,
+    /// The spec, which a later agent finds.
+    pub spec: Arc<ServerSpec>,
     /// The host.
     pub host: Arc<Host>,
     /// The boot in which it started.
@@ -45,8 +48,18 @@ pub struct LocalInstance {
     pub server: ServerName,
     /// The token.
     pub token: FencingToken,
+    /// The spec.
+    pub spec: Arc<ServerSpec>,
     /// Whether it executes. If not, some of its resources remain.
     pub executes: bool,
+}
+
+/// What happens to the next server that a host's supervisor looks at.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ServerFault {
+    Crash,
+    /// It fails its checks until it is killed.
+    Hang,
 }
 
 impl Shim {
@@ -142,6 +155,42 @@ impl Checker {
         }
     }
 
+    /// Sets whether the servers of a host run until they are killed.
+    pub(crate) fn set_ignores_stop_signals(&self, host: usize, ignores: bool) {
+        self.lock().ignores_stop_signals.insert(host, ignores);
+    }
+
+    pub(crate) fn ignores_stop_signals(&self, host: usize) -> bool {
+        self.lock().ignores_stop_signals.get(&host) == Some(&true)
+    }
+
+    pub(crate) fn set_server_fault(&self, host: usize, fault: ServerFault) {
+        self.lock().server_faults.insert(host, fault);
+    }
+
+    pub(crate) fn take_server_fault(&self, host: usize) -> Option<ServerFault> {
+        let fault = self.lock().server_faults.remove(&host)?;
+        self.count(if fault == ServerFault::Crash { "servers that crash" } else { "servers that hang" });
+        Some(fault)
+    }
+
+    pub(crate) fn executes(&self, number: u64, now: At) -> bool {
+        self.lock().shims.get(&number).is_some_and(|shim| shim.is_alive(now))
+    }
+
+    /// Replaces the spec of a running instance.
+    pub(crate) fn revise(&self, number: u64, spec: ServerSpec) {
+        if let Some(shim) = self.lock().shims.get_mut(&number) {
+            shim.spec = Arc::new(spec);
+        }
+    }
+
+    /// Returns the spec with which a server executes.
+    pub(crate) fn running_spec(&self, now: At, server: &ServerName) -> Option<Arc<ServerSpec>> {
+        let inner = self.lock();
+        inner.shims.values().find(|shim| shim.server == *server && shim.is_active(now)).map(|it| Arc::clone(&it.spec))
+    }
+
     /// Makes one server ignore kills, or none.
     pub(crate) fn set_stuck_server(&self, server: Option<ServerName>) {
         self.lock().stuck_server = server;
@@ -199,6 +248,7 @@ impl Checker {
         let found = |shim: &Shim| LocalInstance {
             server: shim.server.clone(),
             token: shim.token,
+            spec: Arc::clone(&shim.spec),
             executes: shim.is_alive(now),
         };
         local.map(|(number, shim)| (*number, found(shim))).collect()

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::client::keepalive::SessionStatus;
+use leaseward_core::internal::{agent_stop_budget, default_stop_budget};
 use leaseward_raft::runtime::simulation;
 use tokio::sync::watch;
 
@@ -39,6 +40,6 @@ impl Checker {
 
 /// Without a control script, the larger of an agent's and a library lease's budget applies to both.
 fn stop_budget(ttl: Duration, has_control_script: bool) -> Duration {
-    let (agent, library) = ((ttl / 3).min(Duration::from_secs(1)), ttl / 4);
-    if has_control_script { ttl / 3 } else { agent.max(library) }
+    let agent = agent_stop_budget(ttl, has_control_script);
+    if has_control_script { agent } else { agent.max(default_stop_budget(ttl)) }
 }

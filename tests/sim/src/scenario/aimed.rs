@@ -5,6 +5,7 @@ use std::time::Duration;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
+use leaseward_state::internal::SafetyRule;
 
 use super::disks::{behind, lights_out, members_die, old_disk, slow_disks};
 use super::divergence::{forked_log, voters_only, wrong_state};
@@ -121,15 +122,36 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "agent-dies", setup: machines, script: agent_dies, detects: &[Mutant::Arm, Mutant::Address] },
     Scenario { name: "machine-sleeps", setup: machines, script: machine_sleeps, detects: &[Mutant::Timer] },
     Scenario { name: "machine-cut", setup: busy_machines, script: machine_cut, detects: &[Mutant::Grace] },
-    Scenario { name: "machine-late", setup: machines, script: machine_late, detects: &[Mutant::Sending] },
-    Scenario { name: "late-orders", setup: machines, script: late_orders, detects: &[Mutant::Grant] },
-    Scenario { name: "second-thoughts", setup: machines, script: second_thoughts, detects: &[Mutant::Retire] },
+    Scenario {
+        name: "machine-late",
+        setup: machines,
+        script: machine_late,
+        detects: &[Mutant::Capability(SafetyRule::ExtendAcknowledged)],
+    },
+    Scenario {
+        name: "late-orders",
+        setup: machines,
+        script: late_orders,
+        detects: &[Mutant::Capability(SafetyRule::StartGrant)],
+    },
+    Scenario {
+        name: "second-thoughts",
+        setup: machines,
+        script: second_thoughts,
+        detects: &[Mutant::Capability(SafetyRule::RetireFirst)],
+    },
     Scenario {
         name: "stuck",
         setup: machines,
         script: stuck,
-        detects: &[Mutant::Held, Mutant::Certificate, Mutant::Sweep],
+        detects: &[
+            Mutant::Capability(SafetyRule::ExtendHeld),
+            Mutant::Certificate,
+            Mutant::Capability(SafetyRule::SweepComplete),
+        ],
     },
+    super::servers::UNRULY,
+    super::servers::STOP_IN_TIME,
     Scenario { name: "stuck-disk", setup: mounting_machines, script: stuck, detects: &[Mutant::Watchdog] },
     Scenario { name: "stale-reads", setup: readers, script: stale_reads, detects: &[Mutant::Lease(Rule::Read)] },
     Scenario { name: "wall-clocks", setup: readers, script: wall_clocks, detects: &[Mutant::Lease(Rule::ClusterTime)] },

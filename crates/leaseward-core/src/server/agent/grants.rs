@@ -1,76 +1,50 @@
-//! Passes the session's grants to the supervisor: starts under a confirmed token, extensions and retirement.
+//! Passes the session's grants to the supervisor, and ends the servers of a session that is over.
 
 use std::time::Duration;
 
-use leaseward_node::internal::start_server;
-use leaseward_node::{BootInstant, StartOrder, Supervisor};
-use leaseward_state::order::Order;
-use leaseward_state::server::{Connection, ServerSpec};
+use leaseward_node::{Error, StopMode};
+use leaseward_os::internal::TaskSet;
+use leaseward_state::internal::SafetyRule;
+use leaseward_state::server::Certificate;
 use leaseward_state::{FencingToken, ServerName};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use crate::client::keepalive::{Keeper, SessionStatus, renewed_since};
-
-/// An order is stale unless a renewal confirms its token within this time.
-const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
+use super::reconciler::Grants;
+use super::supervise::Supervise;
+use crate::client::keepalive::{Keeper, SessionStatus};
 
 /// A stopping agent waits at most this long for its last renewal.
 const LAST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// Starts a server once a renewal confirms its token.
-pub(super) async fn start_granted(
-    supervisor: &Supervisor,
-    mut status: watch::Receiver<SessionStatus>,
-    order: &Order,
-    spec: ServerSpec,
-    clients: Vec<Connection>,
-    unit: Option<String>,
-) -> Result<(), leaseward_node::Error> {
-    renewed_since(&mut status, order.token).await;
-    let lease = order.server.lease();
-    let granted =
-        status.wait_for(|status| status.over || status.held.get(&lease) == Some(&order.token) && !status.is_in_doubt());
+/// How long an agent waits for the proof that its servers are dead before it goes on without it.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-    // Computed before any further wait, which would outdate the remaining time.
-    let deadline = match timeout(GRANT_TIMEOUT, granted).await {
-        Ok(Ok(status)) => BootInstant::after(|| status.remaining()),
-        // The token is unconfirmed. The supervisor refuses a start whose deadline has passed.
-        Ok(Err(_)) | Err(_) => BootInstant::now(),
-    };
-
-    if let Err(why) = supervisor.end_preparation(&order.server).await {
-        warn!(server = %order.server, why, "failed to cancel the failover preparation");
-    }
-    let (server, token) = (order.server.clone(), order.token);
-    start_server(supervisor, StartOrder { server, spec, token, deadline, clients }, unit).await.map(drop)
+/// Returns what a session grants now.
+pub(super) fn read(supervisor: &impl Supervise, status: &SessionStatus) -> Grants {
+    // The clock is read first, so that a stall between the two readings can only make the deadline earlier.
+    let now = supervisor.now();
+    let (ttl, left) = (status.validity.ttl(), status.remaining());
+    Grants { held: status.held.clone(), ttl, left, deadline: now + left, is_in_doubt: status.is_in_doubt() }
 }
 
 /// Prevents further starts under a token, including any that an earlier agent began. Call it before reporting the end.
-pub(super) async fn retire(supervisor: &Supervisor, server: &ServerName, token: FencingToken) {
-    if let Err(error) = supervisor.retire(server, token).await {
-        warn!(%server, %token, %error, "failed to persist the token's retirement");
+pub(super) async fn retire(supervisor: &impl Supervise, server: &ServerName, token: FencingToken) {
+    if !SafetyRule::RetireFirst.is_disabled() {
+        supervisor.retire(server, token).await;
     }
 }
 
-/// As [`retire`], after an exit event. Returns false if the event is stale: another run under the token is in progress.
-pub(super) async fn retire_if_over(supervisor: &Supervisor, server: &ServerName, token: FencingToken) -> bool {
-    supervisor.retire_if_over(server, token).await.unwrap_or_else(|error| {
-        warn!(%server, %token, %error, "failed to persist the token's retirement");
-        true
-    })
-}
-
 /// Extends the deadlines of the instances whose tokens the session holds, after each acknowledged renewal.
-pub(super) async fn extend_deadlines(supervisor: Supervisor, mut status: watch::Receiver<SessionStatus>) {
+pub(super) async fn extend_deadlines(supervisor: impl Supervise, mut status: watch::Receiver<SessionStatus>) {
     while status.changed().await.is_ok() {
         extend(&supervisor, &mut status).await;
     }
 }
 
 /// Renews the session of a stopping agent, so that its servers have a whole TTL for the next agent to start.
-pub(super) async fn renew_last(supervisor: &Supervisor, keeper: &Keeper) {
+pub(super) async fn renew_last(supervisor: &impl Supervise, keeper: &Keeper) {
     let mut status = keeper.standing();
     status.mark_unchanged();
     keeper.renew_now();
@@ -83,24 +57,56 @@ pub(super) async fn renew_last(supervisor: &Supervisor, keeper: &Keeper) {
     }
 }
 
-async fn extend(supervisor: &Supervisor, status: &mut watch::Receiver<SessionStatus>) {
-    let (held, deadline) = {
-        let status = status.borrow_and_update();
-        if status.remaining().is_zero() {
-            return;
-        }
-        let held = status.held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect();
-        (held, BootInstant::after(|| status.remaining()))
-    };
-
-    match supervisor.extend_all(held, deadline).await {
-        Ok(outcomes) => {
-            for (server, outcome) in outcomes {
-                if let Err(error) = outcome {
-                    debug!(%server, %error, "failed to extend the server's deadline");
-                }
-            }
-        }
-        Err(error) => warn!(%error, "failed to extend server deadlines"),
+async fn extend(supervisor: &impl Supervise, status: &mut watch::Receiver<SessionStatus>) {
+    let grants = read(supervisor, &status.borrow_and_update());
+    debug_assert!(grants.left <= grants.ttl, "a deadline counts from the sending of a renewal");
+    if grants.left.is_zero() {
+        return;
     }
+
+    let (mut servers, mut deadline) = (grants.servers(), grants.deadline);
+    if SafetyRule::ExtendHeld.is_disabled() {
+        servers.extend(supervisor.status().await.into_iter().flatten().map(|it| (it.server, it.token)));
+    }
+    if SafetyRule::ExtendAcknowledged.is_disabled() {
+        deadline = supervisor.now() + grants.ttl;
+    }
+    debug_assert!(
+        servers.iter().all(|(server, token)| grants.held.get(&server.lease()) == Some(token))
+            || SafetyRule::ExtendHeld.is_disabled(),
+        "only the session's tokens are extended"
+    );
+    supervisor.extend(servers, deadline).await;
+}
+
+/// Kills every server, because their leases have ended with their session. Returns the death certificates that arrived
+/// in time, and whether every server has one.
+pub async fn sweep(supervisor: &impl Supervise) -> (Vec<(ServerName, Certificate)>, bool) {
+    let mut kills = TaskSet::new();
+    let Ok(instances) = supervisor.status().await else { return (Vec::new(), false) };
+    for server in instances {
+        let supervisor = supervisor.clone();
+        kills.spawn(async move {
+            let end = timeout(SWEEP_TIMEOUT, supervisor.stop(&server.server, server.token, StopMode::Force)).await;
+            (server.server, end)
+        });
+    }
+
+    let (mut proofs, mut is_complete) = (Vec::new(), true);
+    while let Some(ended) = kills.join_next().await {
+        match ended {
+            Ok((server, Ok(Ok(certificate)))) => proofs.push((server, certificate)),
+            Ok((_, Ok(Err(Error::NotHere { .. })))) => {}
+            Ok((server, Ok(Err(error)))) => {
+                warn!(%server, %error, "failed to confirm that the server stopped");
+                is_complete = false;
+            }
+            Ok((server, Err(_))) => {
+                warn!(%server, "timed out confirming that the server stopped");
+                is_complete = false;
+            }
+            Err(_) => is_complete = false,
+        }
+    }
+    (proofs, is_complete || SafetyRule::SweepComplete.is_disabled())
 }

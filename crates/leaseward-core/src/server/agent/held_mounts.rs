@@ -6,8 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_node::Supervisor;
-use leaseward_node::internal::{held_mounts, pass_mounts};
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::internal::{HeldMounts, ServerCommand};
 use leaseward_state::order::Action;
@@ -18,13 +16,14 @@ use tracing::{debug, warn};
 
 use super::RETRY_AFTER;
 use super::grants::retire;
+use super::supervise::Supervise;
 use crate::client::negotiate::write_if_supported;
 use crate::error::{Error, Result};
 use crate::machine::reporter::Reporter;
 
 /// Runs until cancelled. Sends nothing while no mount is held.
-pub(super) async fn follow(reporter: Reporter, supervisor: Supervisor, mut views: watch::Receiver<MachineView>) {
-    let mut held = held_mounts(&supervisor);
+pub(super) async fn follow(reporter: Reporter, supervisor: impl Supervise, mut views: watch::Receiver<MachineView>) {
+    let mut held = supervisor.held_mounts();
     // The tokens of the instance and of the server's order at the last reply. A new order needs another.
     let mut answered = BTreeMap::<ServerName, (FencingToken, Option<FencingToken>)>::new();
     loop {
@@ -41,7 +40,7 @@ pub(super) async fn follow(reporter: Reporter, supervisor: Supervisor, mut views
             let report = HeldMounts { machine, session, server: server.clone(), token, why, failure: mounts.failure };
             match successor(&reporter, report).await {
                 Ok(Some(latest)) if latest == token => {}
-                Ok(latest) => pass_mounts(&supervisor, server.clone(), token, latest).await,
+                Ok(latest) => supervisor.pass_mounts(server.clone(), token, latest).await,
                 Err(error) => {
                     debug!(%server, %error, "failed to report a mount that cannot be released; retrying");
                     has_failed = true;

@@ -27,7 +27,7 @@ type Pending = BTreeMap<(ServerName, FencingToken), (Kill, Instant)>;
 
 /// The kills in progress. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Kills(Arc<Mutex<Pending>>);
+pub struct Kills(Arc<Mutex<Pending>>);
 
 impl Kills {
     fn pending(&self) -> MutexGuard<'_, Pending> {

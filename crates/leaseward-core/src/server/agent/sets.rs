@@ -10,30 +10,27 @@ use std::time::Duration;
 
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::config::SyncState;
-use leaseward_state::order::Order;
 use leaseward_state::server::ServerSpec;
-use leaseward_state::{FencingToken, ServerName, SetName};
+use leaseward_state::{ServerName, SetName};
 use leaseward_sync::member::Report;
 use tokio::time::Instant;
 use tracing::warn;
 
 use crate::limits::SETS_WITHIN;
 
-/// The local status of each config set, and the servers that wait for one.
+/// The local status of each config set.
 #[derive(Default)]
-pub(super) struct Sets {
+pub(crate) struct Sets {
     /// The installed version. It counts despite drift or a rejected successor, but not if its directory is missing.
     applied: BTreeMap<SetName, u64>,
     /// Why no version is expected.
     refused: BTreeMap<SetName, String>,
     /// The version that was rejected. Waiting for it would only prolong an outage.
     rejected: BTreeMap<SetName, u64>,
-    waiting: BTreeMap<ServerName, ConfigWait>,
 }
 
-/// A server's wait for config: its token, the start time and the set last awaited.
-struct ConfigWait {
-    token: FencingToken,
+/// A server's wait for config: when it began, and the set last awaited.
+pub(super) struct ConfigWait {
     since: Instant,
     set: SetName,
 }
@@ -72,22 +69,17 @@ impl Sets {
         };
     }
 
-    /// Returns whether a server has its sets. The timeout runs from the first call for its token.
-    pub(super) fn needed_by(&mut self, view: &MachineView, order: &Order, spec: &ServerSpec) -> SetAvailability {
-        if spec.needs_sets.is_empty() {
-            return SetAvailability::Available;
-        }
-
-        // A wait is kept only as long as its order, so that a new placement gets the full timeout.
-        debug_assert!(
-            view.orders.iter().any(|other| other.server == order.server && other.token == order.token),
-            "the order is in the view, or its timeout would restart at every call"
-        );
-        self.waiting.retain(|server, waited| {
-            view.orders.iter().any(|order| (&order.server, order.token) == (server, waited.token))
-        });
-        let waited = self.waiting.get(&order.server);
-        let since = waited.map_or_else(Instant::now, |waited| waited.since);
+    /// Returns whether a server has its sets. The timeout runs from the first call that fills `wait`.
+    pub(super) fn needed_by(
+        &self,
+        now: Instant,
+        view: &MachineView,
+        server: &ServerName,
+        spec: &ServerSpec,
+        wait: &mut Option<ConfigWait>,
+    ) -> SetAvailability {
+        let waited = wait.as_ref();
+        let since = waited.map_or(now, |waited| waited.since);
 
         let mut needed = SetAvailability::Available;
         for set in spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
@@ -99,7 +91,7 @@ impl Sets {
                 (Some(applied), _) if wanted.is_none_or(|wanted| wanted == *applied) => continue,
                 (Some(_), _) if self.rejected.get(&set) == wanted.as_ref() => {
                     warn!(
-                        server = %order.server, %set,
+                        %server, %set,
                         "the newest config was rejected; starting with an older version"
                     );
                     continue;
@@ -107,15 +99,15 @@ impl Sets {
                 // An operator pinned the current files.
                 _ if assigned.is_some_and(|assigned| assigned.live.is_none() && assigned.staged.is_none()) => continue,
                 // The remaining cases may resolve themselves, so each gets a short wait first.
-                _ if since.elapsed() < SETS_WITHIN => None,
+                _ if now - since < SETS_WITHIN => None,
                 (Some(_), _) => {
-                    warn!(server = %order.server, %set, "timed out waiting for config; starting with an older version");
+                    warn!(%server, %set, "timed out waiting for config; starting with an older version");
                     continue;
                 }
                 (None, _) if assigned.is_none() => Some("no version is assigned to this machine".to_owned()),
                 (None, Some(reason)) => Some(reason.clone()),
                 // A large set takes time, and a first version may wait for its rollout step.
-                (None, None) if since.elapsed() < Duration::from_millis(spec.start_timeout_ms) => None,
+                (None, None) if now - since < Duration::from_millis(spec.start_timeout_ms) => None,
                 (None, None) => Some("timed out after the server's start_timeout".to_owned()),
             };
 
@@ -131,7 +123,7 @@ impl Sets {
         }
 
         if let SetAvailability::Awaited { set, .. } = &needed {
-            self.waiting.insert(order.server.clone(), ConfigWait { token: order.token, since, set: set.clone() });
+            *wait = Some(ConfigWait { since, set: set.clone() });
         }
         needed
     }
@@ -143,13 +135,11 @@ mod tests {
     use leaseward_state::config::render_inputs::RenderInputs;
     use leaseward_state::config::spec::SetSpec;
     use leaseward_state::config::{Digest, DriftedPath};
-    use leaseward_state::order::Action;
-    use tokio::time::advance;
 
     use super::*;
 
     /// Returns the availability at once, after a short wait, and after the start timeout, until it is decided.
-    async fn availability(
+    fn availability(
         assigned: Option<(Option<u64>, Option<u64>)>,
         applied: u64,
         state: SyncState,
@@ -161,56 +151,48 @@ mod tests {
             (set.clone(), SetOrder { live, staged, attempt: 0, spec: Default::default() })
         });
         let server = ServerName::new("pay").expect("a name");
-        let order = Order { server, token: FencingToken(7), action: Action::Kill };
-        let view =
-            MachineView { sets: sets.into_iter().collect(), orders: vec![order.clone()], ..MachineView::default() };
+        let view = MachineView { sets: sets.into_iter().collect(), ..MachineView::default() };
         let start_timeout_ms = 3 * SETS_WITHIN.as_millis() as u64;
         let spec = ServerSpec { needs_sets: vec!["app".into()], start_timeout_ms, ..ServerSpec::new(["serve"]) };
         let mut sets = Sets::default();
         let terms = RenderInputs::of(0, &SetSpec::default(), &BTreeMap::new());
         sets.record(&Report { set, applied, state, terms });
-        let mut results = vec![sets.needed_by(&view, &order, &spec)];
+        let (mut now, mut waited) = (Instant::now(), None);
+        let mut results = vec![sets.needed_by(now, &view, &server, &spec, &mut waited)];
         for wait in [SETS_WITHIN, 2 * SETS_WITHIN] {
             if matches!(results.last(), Some(SetAvailability::Awaited { .. })) {
-                advance(wait).await;
-                results.push(sets.needed_by(&view, &order, &spec));
+                now += wait;
+                results.push(sets.needed_by(now, &view, &server, &spec, &mut waited));
             }
         }
         assert_eq!(
-            Some(&sets.needed_by(&view, &order, &spec)),
+            Some(&sets.needed_by(now, &view, &server, &spec, &mut waited)),
             results.last(),
             "a start that is tried again waits anew"
         );
         results
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn server_starts_with_any_local_version_or_fails_with_a_reason() {
+    #[test]
+    fn server_starts_with_any_local_version_or_fails_with_a_reason() {
         use SetAvailability::Available;
         let awaited = |is_new| SetAvailability::Awaited { set: SetName::new("app").expect("a name"), is_new };
         let missing =
             |reason: &str| SetAvailability::Missing(format!("required config set app is unavailable: {reason}"));
         let (live, coming, as_is) = (Some((Some(4), None)), Some((None, Some(4))), Some((None, None)));
         let refused = || SyncState::Rejected { version: 4, why: "no".into() };
-        assert_eq!(availability(live, 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Available]);
-        assert_eq!(availability(as_is, 0, SyncState::Disabled).await, [Available]);
-        assert_eq!(availability(live, 3, refused()).await, [Available]);
-        assert_eq!(availability(Some((Some(5), None)), 3, refused()).await, [awaited(true), Available]);
-        assert_eq!(availability(live, 0, refused()).await, [awaited(true), missing("the version was rejected: no")]);
+        assert_eq!(availability(live, 4, SyncState::Drifted { paths: Vec::new(), all: 1 }), [Available]);
+        assert_eq!(availability(as_is, 0, SyncState::Disabled), [Available]);
+        assert_eq!(availability(live, 3, refused()), [Available]);
+        assert_eq!(availability(Some((Some(5), None)), 3, refused()), [awaited(true), Available]);
+        assert_eq!(availability(live, 0, refused()), [awaited(true), missing("the version was rejected: no")]);
         let root = DriftedPath { path: String::new(), what: "missing".into(), owner: None, at: None };
         let gone = SyncState::Drifted { paths: vec![root], all: 1 };
-        assert_eq!(availability(live, 4, gone).await, [awaited(true), missing("its directory is missing")]);
+        assert_eq!(availability(live, 4, gone), [awaited(true), missing("its directory is missing")]);
         let none = || missing("no version is assigned to this machine");
-        assert_eq!(availability(None, 0, SyncState::Disabled).await, [awaited(true), none()]);
-        assert_eq!(
-            availability(None, 4, SyncState::Applied).await,
-            [awaited(true), none()],
-            "it was for this machine once"
-        );
+        assert_eq!(availability(None, 0, SyncState::Disabled), [awaited(true), none()]);
+        assert_eq!(availability(None, 4, SyncState::Applied), [awaited(true), none()], "it was for this machine once");
         let late = missing("timed out after the server's start_timeout");
-        assert_eq!(
-            availability(coming, 0, SyncState::OnDisk { version: 4 }).await,
-            [awaited(true), awaited(false), late]
-        );
+        assert_eq!(availability(coming, 0, SyncState::OnDisk { version: 4 }), [awaited(true), awaited(false), late]);
     }
 }

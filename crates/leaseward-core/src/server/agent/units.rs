@@ -16,7 +16,7 @@ use leaseward_state::feature::UNITS;
 use leaseward_state::internal::{
     Extension, Extensions, MountStatuses, ReportMounts, ReportUnits, UnitOrders, UnitStatus, UnitStatuses, UnitsPoll,
 };
-use leaseward_state::{Command, Revision, ServerName};
+use leaseward_state::{Command, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
@@ -45,10 +45,10 @@ impl OrderedUnits {
         self.0.send_replace((view, units.collect()));
     }
 
-    /// Returns a server's unit, if it has one. The outer `None` means that the view is outdated.
-    pub(super) fn in_view(&self, view: &MachineView, server: &ServerName) -> Option<Option<String>> {
+    /// Returns the units by the names of their servers, or `None` if the view is outdated.
+    pub(super) fn of(&self, view: &MachineView) -> Option<BTreeMap<String, String>> {
         let (revision, units) = &*self.0.borrow();
-        (*revision == view.revision).then(|| units.get(server.as_str()).cloned())
+        (*revision == view.revision).then(|| units.clone())
     }
 }
 

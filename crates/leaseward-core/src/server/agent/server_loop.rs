@@ -1,0 +1,315 @@
+//! Feeds the [`Reconciler`], and performs its effects. It decides nothing. The simulation runs this code too.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_node::supervisor::Phase;
+use leaseward_node::{Adopted, Error, NodeEvent, NodeEventKind};
+use leaseward_os::internal::TaskSet;
+use leaseward_raft::net::wire::MachineView;
+use leaseward_state::limits::CLIENTS_KEPT_MAX;
+use leaseward_state::server::{Connection, ServerSpec};
+use leaseward_state::{Command, FencingToken, MachineName, ServerName};
+use leaseward_sync::member::Report;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
+use tracing::debug;
+
+use super::grants::{self, extend_deadlines, retire};
+use super::kills::Kills;
+use super::reconciler::{Effect, Facts, Input, Reconciler, ServerEvent, Step};
+use super::supervise::Supervise;
+use super::units::OrderedUnits;
+use super::views::follow_views;
+use super::{RETRY_AFTER, held_mounts};
+use crate::client::Client;
+use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::machine::readiness::Readiness;
+use crate::machine::reporter::Reporter;
+
+/// How often the connections to floating addresses are listed.
+const CLIENTS_EVERY: Duration = Duration::from_secs(3);
+
+/// What outlasts a [`ServerLoop`].
+pub struct LoopContext<'a, S> {
+    /// This machine.
+    pub machine: &'a MachineName,
+    /// The client of the session's renewals.
+    pub client: &'a Client,
+    /// The session.
+    pub keeper: &'a Keeper,
+    /// The machine's servers.
+    pub supervisor: &'a S,
+    /// The supervisor's events.
+    pub events: &'a mut mpsc::Receiver<NodeEvent>,
+    /// The queue of reports to the cluster.
+    pub reports: &'a mpsc::Sender<Command>,
+    /// The kills that operators have requested.
+    pub kills: Kills,
+    /// What load balancers probe, if any do.
+    pub readiness: Option<Arc<Readiness>>,
+}
+
+/// Why [`ServerLoop::wait`] has returned.
+pub struct Wakeup(Option<Input>);
+
+/// Runs the servers of one session. Call [`Self::wait`] and [`Self::act`] in turn, until the session is over.
+pub struct ServerLoop<'a, S> {
+    context: LoopContext<'a, S>,
+    reconciler: Reconciler,
+    status: watch::Receiver<SessionStatus>,
+    views: watch::Receiver<MachineView>,
+    units: OrderedUnits,
+    next_pass: Instant,
+    client_scans: Interval,
+    /// The effects that run in the background.
+    steps: TaskSet<Option<Input>>,
+    /// The tasks that probe the addresses of the servers for which this machine has prepared.
+    address_watches: BTreeMap<ServerName, TaskSet<()>>,
+    _helpers: TaskSet<()>,
+}
+
+impl<'a, S: Supervise> ServerLoop<'a, S> {
+    /// Begins to follow the machine's orders and renewals. `adopted` are the servers that already run.
+    #[must_use]
+    pub fn new(context: LoopContext<'a, S>, adopted: &[Adopted]) -> Self {
+        let LoopContext { machine, client, keeper, supervisor, .. } = context;
+        let ((publish, views), units) = (watch::channel(MachineView::default()), OrderedUnits::default());
+        let extend = {
+            let (supervisor, units) = (supervisor.clone(), units.clone());
+            move |revision, extensions| {
+                supervisor.set_extensions(&extensions);
+                units.set(revision, &extensions);
+            }
+        };
+
+        // Separate tasks, so that a wait in this loop delays neither the polls nor the extension of deadlines.
+        let mut helpers = TaskSet::new();
+        let reporter = Reporter { client: client.clone(), machine: machine.clone(), session: keeper.session() };
+        helpers.spawn(follow_views(
+            client.sharing(),
+            machine.clone(),
+            keeper.ttl(),
+            keeper.standing(),
+            publish,
+            extend,
+        ));
+        helpers.spawn(held_mounts::follow(reporter, supervisor.clone(), views.clone()));
+        helpers.spawn(extend_deadlines(supervisor.clone(), keeper.standing()));
+
+        let (now, mut client_scans) = (Instant::now(), interval(CLIENTS_EVERY));
+        client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            context,
+            reconciler: Reconciler::new(machine.clone(), keeper.session(), adopted, now),
+            status: keeper.standing(),
+            views,
+            units,
+            next_pass: now,
+            client_scans,
+            steps: TaskSet::new(),
+            address_watches: BTreeMap::new(),
+            _helpers: helpers,
+        }
+    }
+
+    /// Watches the machine's newest view.
+    #[must_use]
+    pub fn views(&self) -> watch::Receiver<MachineView> {
+        self.views.clone()
+    }
+
+    /// Returns whether the session has ended.
+    #[must_use]
+    pub fn is_over(&self) -> bool {
+        self.status.borrow().over || self.status.has_changed().is_err()
+    }
+
+    pub(super) fn has_instances(&self) -> bool {
+        self.reconciler.has_instances()
+    }
+
+    /// Records the status of a config set, for which a start may be waiting.
+    pub(super) fn record_set(&mut self, report: &Report) {
+        self.reconciler.sets.record(report);
+        self.next_pass = Instant::now();
+    }
+
+    /// Cancels the starts in flight. Returns the specs of the servers that are running or ordered to run.
+    pub(super) async fn into_specs(mut self) -> BTreeMap<ServerName, ServerSpec> {
+        self.steps.shutdown().await;
+        self.reconciler.specs()
+    }
+
+    /// Waits until something has happened, or a pass is due. Cancel safe.
+    pub async fn wait(&mut self) -> Wakeup {
+        Wakeup(tokio::select! {
+            _ = self.status.changed() => None,
+            Ok(()) = self.views.changed() => {
+                let view = self.views.borrow_and_update().clone();
+                // If the units belong to another revision, a newer view is about to arrive.
+                self.units.of(&view).map(|units| Input::View(view, units))
+            }
+            Some(event) = self.context.events.recv() => Some(Input::Event(self.describe(event))),
+            // The next scan repeats a list of clients, so it leaves room for reports that are sent only once.
+            Some(step) = self.steps.join_next() => step.ok().flatten().filter(|input| {
+                let reports = self.context.reports;
+                !matches!(input, Input::Clients(..)) || reports.capacity() > reports.max_capacity() / 2
+            }),
+            _ = self.client_scans.tick() => Some(Input::ScanDue),
+            () = sleep_until(self.next_pass) => None,
+        })
+    }
+
+    /// Acts on what has happened, and makes a pass over the orders. Not cancel safe.
+    pub async fn act(&mut self, Wakeup(input): Wakeup) {
+        if let Some(input) = input {
+            let effects = self.reconciler.handle(Instant::now(), input);
+            self.perform_all(effects).await;
+        }
+        if self.is_over() {
+            return;
+        }
+
+        let (now, facts) = (Instant::now(), self.facts());
+        let effects = self.reconciler.reconcile(now, &facts);
+        self.next_pass =
+            self.reconciler.next_pass(now, &facts.grants).into_iter().fold(now + RETRY_AFTER, Instant::min);
+        self.perform_all(effects).await;
+    }
+
+    fn facts(&mut self) -> Facts {
+        let LoopContext { supervisor, kills, readiness, .. } = &self.context;
+        let orders = self.reconciler.view().orders.iter();
+        Facts {
+            grants: grants::read(*supervisor, &self.status.borrow_and_update()),
+            held_mounts: supervisor.held_mounts().borrow().iter().map(|(name, it)| (name.clone(), it.token)).collect(),
+            kills: orders
+                .filter_map(|order| kills.overriding(order).map(|kill| (order.server.clone(), kill)))
+                .collect(),
+            is_probed: readiness.is_some(),
+        }
+    }
+
+    fn describe(&self, event: NodeEvent) -> ServerEvent {
+        let (supervisor, server) = (self.context.supervisor, &event.server);
+        let (is_miss_tolerated, ran_out_of_lease) = match event.what {
+            NodeEventKind::Unhealthy { .. } => (supervisor.is_miss_tolerated(server), false),
+            NodeEventKind::Exited { exit, restarts_in: None, .. } => (false, supervisor.ran_out_of_lease(server, exit)),
+            _ => (false, false),
+        };
+        ServerEvent { event, is_miss_tolerated, ran_out_of_lease }
+    }
+
+    async fn perform_all(&mut self, effects: Vec<Effect>) {
+        let mut effects = VecDeque::from(effects);
+        while let Some(effect) = effects.pop_front() {
+            if let Some(input) = self.perform(effect).await {
+                effects.extend(self.reconciler.handle(Instant::now(), input));
+            }
+        }
+    }
+
+    /// Returns the effect's result, unless that comes later.
+    async fn perform(&mut self, effect: Effect) -> Option<Input> {
+        let (supervisor, reports) = (self.context.supervisor, self.context.reports);
+        match effect {
+            Effect::Retire(server, token) => retire(supervisor, &server, token).await,
+            Effect::ConfirmEnd(end) => {
+                let NodeEvent { server, token, attempt, .. } = &end.event;
+                if supervisor.retire_if_over(server, *token).await {
+                    return Some(Input::EndConfirmed(end));
+                }
+                debug!(%server, %token, attempt, "ignoring the exit of an earlier run; a new run has started");
+            }
+            Effect::Report(command) => drop(reports.send(command).await),
+            Effect::ReportIfRoom(command) => drop(reports.try_send(command)),
+            Effect::SetStopLead(lead) => supervisor.stop_before_deadlines(lead).await,
+            Effect::CheckAllDead => {
+                let servers = supervisor.status().await.ok()?;
+                return servers.iter().all(|server| server.certificate.is_some()).then_some(Input::AllDead);
+            }
+            Effect::RenewNow => self.context.keeper.renew_now(),
+            Effect::Spawn(step) => self.spawn(step),
+        }
+        None
+    }
+
+    fn spawn(&mut self, step: Step) {
+        let supervisor = self.context.supervisor.clone();
+        match step {
+            Step::Start(order, unit) => self.steps.spawn(async move {
+                let (server, token) = (order.server.clone(), order.token);
+                supervisor.end_preparation(&server).await;
+                let outcome = supervisor.start(*order, unit).await;
+                Some(started(&supervisor, server, token, outcome).await)
+            }),
+            Step::FailStart(server, token, why) => self.steps.spawn(async move {
+                let error = Error::Launch { server: server.to_string(), why };
+                Some(started(&supervisor, server, token, Err(error)).await)
+            }),
+            Step::Stop { server, token, mode, retires } => self.steps.spawn(async move {
+                // Retiring first keeps a start in flight from launching after this stop.
+                if retires {
+                    retire(&supervisor, &server, token).await;
+                }
+                let outcome = supervisor.stop(&server, token, mode).await;
+                Some(Input::Stopped { server, token, outcome })
+            }),
+            Step::Revise(server, token, spec) => self.steps.spawn(async move {
+                supervisor.revise(&server, token, *spec).await;
+                None
+            }),
+            Step::Pause(servers) => self.steps.spawn(async move {
+                supervisor.pause(servers).await;
+                None
+            }),
+            Step::Drain(server, token) => {
+                let LoopContext { client, machine, readiness, .. } = &self.context;
+                let (client, machine, readiness) = (client.another(), (*machine).clone(), readiness.clone());
+                self.steps.spawn(async move {
+                    readiness?.wait_if_drained(&client, &machine).await;
+                    Some(Input::Drained(server, token))
+                })
+            }
+            Step::Prepare(server, token, spec) => {
+                let watch = self.address_watches.entry(server.clone()).or_default();
+                let (watcher, watched) = (supervisor.clone(), spec.clone());
+                watch.spawn(async move { watcher.watch_addresses(&watched).await });
+                self.steps.spawn(async move {
+                    let failure = supervisor.prepare(&server, &spec, token).await.err();
+                    Some(Input::Prepared { server, token, failure })
+                })
+            }
+            Step::EndPreparation(server) => {
+                self.address_watches.remove(&server);
+                self.steps.spawn(async move {
+                    supervisor.end_preparation(&server).await;
+                    None
+                })
+            }
+            Step::ScanClients(server, token, ips) => self.steps.spawn_blocking(move || {
+                let sockets = ips.into_iter().flat_map(|ip| supervisor.connections(ip));
+                let mut clients: Vec<_> = sockets.map(|(local, peer)| Connection { local, peer }).collect();
+                // Sorted, so that the same connections compare equal and are not reported again.
+                clients.sort_unstable();
+                clients.truncate(CLIENTS_KEPT_MAX);
+                Some(Input::Clients(server, token, clients))
+            }),
+        };
+    }
+}
+
+async fn started(
+    supervisor: &impl Supervise,
+    server: ServerName,
+    token: FencingToken,
+    outcome: Result<(), Error>,
+) -> Input {
+    let may_be_alive = outcome.is_ok()
+        || !supervisor.status().await.is_ok_and(|runs| {
+            runs.iter().all(|run| (&run.server, run.token) != (&server, token) || run.phase == Phase::Over)
+        });
+    Input::Started { server, token, outcome, may_be_alive }
+}
