@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use leaseward_raft::limits::PRINTED_WITHIN;
+use leaseward_raft::limits::AGENT_QUERY_TIMEOUT;
 use leaseward_test_support::left_out;
 use leaseward_tests::short_times::assert_within;
 use leaseward_tests::{Lab, Plan, eventually, is_root};
@@ -584,6 +584,6 @@ mod timed {
         let begun = Instant::now();
         let (_, _, stderr) = lab.run(&["config", "publish", "app", "--from-member", "m1"]);
         assert!(stderr.contains("LW0804") && stderr.contains("app/out"), "{stderr}");
-        assert_within("the error arrives", begun, PRINTED_WITHIN);
+        assert_within("the error arrives", begun, AGENT_QUERY_TIMEOUT);
     }
 }

@@ -92,7 +92,7 @@ async fn a_lease_outlives_its_leader(base: Plan) {
         let leader = lab.leader().await;
         lab.kill_voter(leader);
         let killed = Instant::now();
-        let session_status = lease.standing();
+        let session_status = lease.session_status();
         let before = session_status.borrow().renewals;
         // Renewals that were acknowledged after the old leader's death: at least the first was sent to a new one.
         let poll = async |_: &Lab| {

@@ -96,7 +96,7 @@ async fn other_user_may_only_read_and_hold_leases() {
             .acquire()
             .await
             .expect("granted");
-        lease.standing().wait_for(|now| now.renewals > 0).await.expect("renewed");
+        lease.session_status().wait_for(|now| now.renewals > 0).await.expect("renewed");
         lease.release().await.expect("released");
     });
 }

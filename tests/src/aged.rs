@@ -12,7 +12,7 @@ use crate::Wait;
 use crate::etcd::{Client, pb};
 
 /// More than the events, and than the audit records, that a cluster keeps.
-const ADMIN_WRITES: usize = leaseward_state::limits::LEDGER_MAX + 100;
+const ADMIN_WRITES: usize = leaseward_state::limits::EVENT_HISTORY_MAX + 100;
 
 /// Requests at a time.
 const WRITERS: usize = 50;

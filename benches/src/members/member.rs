@@ -91,7 +91,7 @@ impl Member {
 
     /// Returns when the session has ended.
     async fn count_expiry(&self, keepalive: &Keeper) {
-        let mut status = keepalive.standing();
+        let mut status = keepalive.session_status();
         status.wait_for(|status| status.over || status.renewals > 0).await.ok();
         while !status.borrow().over {
             let left = status.borrow_and_update().remaining();

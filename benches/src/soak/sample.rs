@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use leaseward_state::limits::LEDGER_MAX;
+use leaseward_state::limits::EVENT_HISTORY_MAX;
 use leaseward_tests::Lab;
 use walk::bytes_below;
 
@@ -40,7 +40,7 @@ pub(super) fn allowed(name: &str) -> Allowance {
         "blobs_mb" => (0.25, 12.0),
         "snapshots_mb" => (0.25, 2.0),
         // Bounded by the retention limit. Reported because it is part of the memory usage.
-        "events_kept" => (0.0, LEDGER_MAX as f64),
+        "events_kept" => (0.0, EVENT_HISTORY_MAX as f64),
         // The process's stderr log.
         "said_kb" => (0.0, 64.0),
         _ => (0.2, 64.0),

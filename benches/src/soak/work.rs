@@ -186,7 +186,7 @@ pub(super) async fn keep_session(context: Context, number: usize) {
         if let Err(error) = client.write(acquire(session, format!("steady/{number}"))).await {
             context.counters.unexpected(format!("acquire steady/{number}: {error}"));
         }
-        let mut status = keepalive.standing();
+        let mut status = keepalive.session_status();
         loop {
             let ended = timeout(Duration::from_millis(500), status.wait_for(|status| status.over)).await;
             if let Ok(Ok(status)) = ended {

@@ -7,7 +7,7 @@ use leaseward_raft::stored::{Entry, LogPosition, Payload};
 use leaseward_state::command::Acquire;
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::internal::kv::{KvCommand, Op, Put};
-use leaseward_state::limits::ANSWERS_KEPT_MAX;
+use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::{ClusterMillis, Command, LeaseName, Request, RequestKey, SessionId, Term, UnixMillis};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -46,7 +46,7 @@ impl Workload {
 
         let mut entries =
             vec![workload.entry(vec![Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }.into()])];
-        entries.extend(workload.entries(Operation::Put, ANSWERS_KEPT_MAX, 256));
+        entries.extend(workload.entries(Operation::Put, REPLIES_KEPT_MAX, 256));
         entries.extend(workload.entries(Operation::Acquire, LEASES_HELD, 256));
         (workload, entries)
     }

@@ -276,7 +276,7 @@ impl Default for Storage {
         Self {
             snapshot_after_bytes: leaseward_raft::limits::SNAPSHOT_AFTER_BYTES,
             log_bytes_kept: leaseward_raft::limits::LOG_BYTES_KEPT,
-            content_kept: DurationSetting(leaseward::limits::PROMISED_FOR),
+            content_kept: DurationSetting(leaseward::limits::BLOB_PIN_DURATION),
         }
     }
 }

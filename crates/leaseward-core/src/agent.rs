@@ -247,7 +247,7 @@ impl Agent {
     pub fn run(mut self, adopted: Vec<Adopted>, stop: CancellationToken) -> BoxedFuture<'static, ()> {
         let run: BoxedFuture<'static, ()> = Box::pin(async move {
             let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
-            let reporter = spawn(crate::agent::reports::send(self.client.clone(), report_queue));
+            let reporter = spawn(crate::agent::reports::send_reports(self.client.clone(), report_queue));
             let (machine, log_dir) = (self.config.machine.clone(), self.config.log_dir.clone());
             let readiness = Arc::clone(&self.config.readiness);
             let drained = spawn(readiness.follow(self.client.sharing(), machine.clone()));
@@ -344,7 +344,7 @@ impl Agent {
             reporters.spawn(reporter().run(places.clone(), inherited == Some(id)));
             // It outlives the session, whose end may be the first sign that the quorum is back.
             while monitor.try_join_next().is_some() {}
-            monitor.spawn(self.own_node.clone().log_outages(self.config.ttl, keeper.standing()));
+            monitor.spawn(self.own_node.clone().log_outages(self.config.ttl, keeper.session_status()));
             let (config, client, supervisor) = (&self.config, &self.client, &self.supervisor);
             let context = AgentContext { config, client, supervisor, keeper, fence: self.profile.fence };
             let stop_tasks = stop_requested.child_token();
@@ -510,7 +510,7 @@ impl Session {
         let (keeper, machine) = (&self.keeper, &config.machine);
         if self.resumed.is_some() {
             let open = Command::OpenMachine(self.open.clone());
-            match update_profile(client.another(), open, keeper.standing(), keeper.ttl()).await {
+            match update_profile(client.another(), open, keeper.session_status(), keeper.ttl()).await {
                 Some(session) if session != keeper.session() => return,
                 Some(session) => {
                     let names = (Some(machine.clone()), Some(host.to_owned()));

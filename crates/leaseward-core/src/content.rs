@@ -36,7 +36,7 @@ use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{Code, SetName, State};
 use leaseward_sync::format::delta::Delta;
-use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
+use leaseward_sync::limits::{FRAMES_BYTES_MAX, FRAMES_PER_REQUEST_MAX};
 use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
 use tokio::sync::{Notify, watch};
 use tracing::warn;
@@ -53,7 +53,7 @@ use self::recent::ManifestCache;
 use self::threads::spawn_blocking;
 use self::timeouts::FetchTimeout;
 use crate::error::{Error, Result};
-use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, SENDINGS_AT_ONCE};
+use crate::limits::{BLOB_PIN_DURATION, CONCURRENT_TRANSFERS_MAX, DELTA_APPLY_TIMEOUT, DELTA_POLL_INTERVAL};
 
 pub use self::in_flight::Arrivals;
 pub use self::ready::PreparedVersion;
@@ -245,7 +245,7 @@ impl QuorumContent {
             replica,
             store,
             pins: Arc::default(),
-            retention: PROMISED_FOR,
+            retention: BLOB_PIN_DURATION,
             deltas: Arc::default(),
             demand: Arc::default(),
             recent: Arc::default(),
@@ -262,7 +262,7 @@ impl QuorumContent {
         }
     }
 
-    /// Sets how long unreferenced content is protected from garbage collection. Default: [`PROMISED_FOR`].
+    /// Sets how long unreferenced content is protected from garbage collection. Default: [`BLOB_PIN_DURATION`].
     #[must_use]
     pub fn keeping(self, retention: Duration) -> Self {
         Self { retention, ..self }
@@ -328,7 +328,7 @@ impl QuorumContent {
         self.with_store(move |store| store.put_loose(&frames)).await
     }
 
-    /// Returns a verified blob. A missing one is fetched from another node and stored. Waits up to [`MADE_WITHIN`] if
+    /// Returns a verified blob. A missing one is fetched from another node and stored. Waits up to [`DELTA_APPLY_TIMEOUT`] if
     /// the blob has yet to be built from a committed delta.
     ///
     /// # Errors
@@ -355,9 +355,9 @@ impl QuorumContent {
     }
 
     /// Waits until this voter has these blobs, or has applied every delta that is committed so far. Gives up after
-    /// [`MADE_WITHIN`].
+    /// [`DELTA_APPLY_TIMEOUT`].
     async fn wait_until_built(&self, requested: &[Digest]) {
-        let until = tokio::time::Instant::now() + MADE_WITHIN;
+        let until = tokio::time::Instant::now() + DELTA_APPLY_TIMEOUT;
         let state = Arc::clone(&self.replica.published().borrow().state);
         let versions =
             state.sets().flat_map(|(_, set)| set.versions.values()).filter(|version| version.delta.is_some());
@@ -378,7 +378,7 @@ impl QuorumContent {
                 return;
             }
             self.demand.notify_one();
-            tokio::time::sleep(MADE_LOOK_EACH).await;
+            tokio::time::sleep(DELTA_POLL_INTERVAL).await;
         }
     }
 
@@ -433,11 +433,11 @@ impl QuorumContent {
         let (others, non_voters) = (self.other_voters(), self.other_non_voters());
 
         let mut running = TaskSet::new();
-        let mut waiting: Vec<Vec<Digest>> = digests.chunks(FRAMES_ASKED_MAX / 8).map(<[_]>::to_vec).collect();
+        let mut waiting: Vec<Vec<Digest>> = digests.chunks(FRAMES_PER_REQUEST_MAX / 8).map(<[_]>::to_vec).collect();
         waiting.reverse();
         let (mut rotation, mut missing) = (0, Vec::new());
         loop {
-            while running.len() < SENDINGS_AT_ONCE
+            while running.len() < CONCURRENT_TRANSFERS_MAX
                 && let Some(batch) = waiting.pop()
             {
                 // Each batch starts at the next voter, to spread the load. Non-voters are tried last.

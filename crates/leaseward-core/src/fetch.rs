@@ -28,7 +28,7 @@ use tracing::{debug, info, warn};
 
 use crate::client::Client;
 use crate::limits::{
-    ATTEMPT, DELTA_WITHIN, FLOWING_BYTES_MIN, FLOWING_WITHIN, REFUSED_FOR, SILENT_LOOK_EACH, SLOW_FOR,
+    ATTEMPT, DELTA_WITHIN, PROGRESS_BYTES_MIN, PROGRESSING_TIMEOUT, REFUSED_FOR, SLOW_FOR, UNRESPONSIVE_PROBE_INTERVAL,
 };
 
 /// The timeout of a blob request, after which another voter is tried.
@@ -96,7 +96,7 @@ impl Voter {
         // abandoned.
         let (began, check_interval, mut is_first) = (Instant::now(), timeout / 2, true);
         let should_continue = |bytes: u64| {
-            let is_progressing = bytes as f64 >= FLOWING_BYTES_MIN as f64 * check_interval.as_secs_f64();
+            let is_progressing = bytes as f64 >= PROGRESS_BYTES_MIN as f64 * check_interval.as_secs_f64();
             if is_progressing {
                 *self.slow_until() = Some(Instant::now() + SLOW_FOR);
             }
@@ -105,7 +105,7 @@ impl Voter {
 
         let response = self
             .client
-            .request_while_responsive(request, FLOWING_WITHIN, check_interval, should_continue)
+            .request_while_responsive(request, PROGRESSING_TIMEOUT, check_interval, should_continue)
             .await
             .map(|(response, _)| response);
 
@@ -122,7 +122,7 @@ impl Voter {
     }
 
     fn mark_unresponsive(&self) {
-        if self.next_probe().replace(Instant::now() + SILENT_LOOK_EACH).is_none() {
+        if self.next_probe().replace(Instant::now() + UNRESPONSIVE_PROBE_INTERVAL).is_none() {
             info!(voter = self.address, "voter is not responding; preferring other voters");
         }
     }
@@ -132,7 +132,7 @@ impl Voter {
         let mut unresponsive = self.next_probe();
         let Some(probe_at) = unresponsive.as_mut() else { return false };
         if *probe_at <= Instant::now() {
-            *probe_at = Instant::now() + SILENT_LOOK_EACH;
+            *probe_at = Instant::now() + UNRESPONSIVE_PROBE_INTERVAL;
             let voter = Arc::clone(self);
             spawn(async move {
                 match voter.request(&RpcRequest::Ping, ATTEMPT, &[]).await {
@@ -555,7 +555,7 @@ mod tests {
                     tokio::task::yield_now().await;
                 }
             };
-            tokio::time::timeout(SILENT_LOOK_EACH * 5, responsive).await.expect("the voter is probed again");
+            tokio::time::timeout(UNRESPONSIVE_PROBE_INTERVAL * 5, responsive).await.expect("the voter is probed again");
             serving.iter().for_each(tokio::task::JoinHandle::abort);
         }
 

@@ -10,7 +10,7 @@ use leaseward_state::SessionId;
 pub use crate::agent::address_book::AddressBook;
 pub use crate::agent::identity::saved_machine_name;
 pub use crate::agent::own_node::OwnNode;
-pub use crate::agent::reports::send as send_reports;
+pub use crate::agent::reports::send_reports;
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
 pub use crate::client::acquire::default_stop_budget;

@@ -21,6 +21,7 @@ pub mod client;
 pub mod cluster;
 mod error;
 mod kv;
+mod legacy;
 pub mod limits;
 mod singleton;
 pub mod timer;

@@ -1,5 +1,9 @@
 //! The crate's timeouts, intervals and size limits, with their reasons.
 
+mod legacy;
+
+#[doc(hidden)]
+pub use self::legacy::*;
 use std::time::Duration;
 
 /// Maximum relative difference between two clocks' rates: 0.1%. The raw clock's crystal is ten times more accurate.
@@ -131,37 +135,37 @@ pub(crate) const COMMANDS_RUNNING_MAX: usize = 16;
 pub(crate) const ACTION_RESULTS_KEPT: usize = 32;
 
 /// Maximum bytes that an SSH login may print before Leaseward's own output.
-pub const NOISE_BYTES_MAX: usize = 64 << 10;
+pub const LOGIN_OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Timeout for the remote agent's first output, including the SSH login.
 pub const SENTINEL_WITHIN: Duration = Duration::from_secs(20);
 
 /// Maximum payload of a tunnel frame, in bytes. Small, so that renewals do not queue behind long frames.
-pub const PIECE_BYTES_MAX: usize = 16 << 10;
+pub const TUNNEL_FRAME_BYTES_MAX: usize = 16 << 10;
 
-/// Maximum frames queued for SSH. With [`PIECE_BYTES_MAX`], this bounds the data ahead of a renewal.
+/// Maximum frames queued for SSH. With [`TUNNEL_FRAME_BYTES_MAX`], this bounds the data ahead of a renewal.
 pub const FRAMES_TO_SSH_MAX: usize = 8;
 
 /// Flow control window of a tunnelled connection, in bytes.
 pub const WINDOW_BYTES: usize = 256 << 10;
 
 /// Maximum connections in one SSH tunnel. An agent uses five.
-pub const CARRIED_MAX: usize = 64;
+pub const TUNNEL_CONNECTIONS_MAX: usize = 64;
 
 /// Heartbeat interval of an SSH tunnel.
 pub const PING_EVERY: Duration = Duration::from_millis(300);
 
 /// How long the local end waits for data before it closes an SSH tunnel.
-pub const SILENCE: Duration = Duration::from_secs(3);
+pub const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum and maximum delay before reconnecting over SSH. Both are short, because the session's TTL keeps running.
-pub const SSH_AGAIN: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+pub const SSH_RECONNECT_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// Maximum output of a control script, in bytes.
-pub const CONTROL_ANSWER_BYTES_MAX: usize = 64 << 10;
+pub const CONTROL_OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum concurrent control script calls per machine. sshd refuses connections beyond ten pending logins.
-pub const CONTROL_QUESTIONS_MAX: usize = 6;
+pub const CONTROL_CALLS_MAX: usize = 6;
 
 /// Delay before also connecting to the next node, in case the first one has lost power.
 pub const CONNECT_STAGGER: Duration = Duration::from_millis(100);
@@ -177,22 +181,22 @@ pub(crate) const DETOUR_FOR: Duration = Duration::from_secs(15);
 pub(crate) const SHARED_BYTES_MAX: usize = 16 << 10;
 
 /// How often a member reports its certificate and asks for the cluster's TLS policy.
-pub const CHECK_IN_EACH: Duration = Duration::from_secs(2);
+pub const CHECK_IN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long an enrolment retries while the cluster is unreachable or has no leader.
 pub const ENROL_WITHIN: Duration = Duration::from_secs(10);
 
 /// The shortest interval between two writes to the audit log.
-pub const AUDIT_EACH: Duration = Duration::from_millis(100);
+pub const AUDIT_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval between probes of an unresponsive voter. Other voters serve requests meanwhile.
-pub const SILENT_LOOK_EACH: Duration = Duration::from_secs(2);
+pub const UNRESPONSIVE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Minimum rate, in bytes per second, at which a response counts as progressing. Heartbeats alone are far below it.
-pub const FLOWING_BYTES_MIN: u64 = 2 << 10;
+pub const PROGRESS_BYTES_MIN: u64 = 2 << 10;
 
 /// Timeout of a response that is progressing. Allows for all of a member's requests at 100 kbit/s.
-pub const FLOWING_WITHIN: Duration = Duration::from_secs(30 * 60);
+pub const PROGRESSING_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// How long a voter counts as slow after a slow response. It is tried after the others, and no transfer is abandoned in
 /// its favour.
@@ -202,7 +206,7 @@ pub const SLOW_FOR: Duration = Duration::from_secs(120);
 pub const REFUSED_FOR: Duration = Duration::from_secs(60);
 
 /// Maximum concurrent blob transfers, so that processing overlaps with network time.
-pub const SENDINGS_AT_ONCE: usize = 4;
+pub const CONCURRENT_TRANSFERS_MAX: usize = 4;
 
 /// Bytes sent to a voter between durability checks. Each check waits for its disk, and must fit in the peer timeout.
 pub const PROVEN_BYTES: usize = 256 << 20;
@@ -213,29 +217,29 @@ pub const FORWARDED_AT_ONCE: usize = 512;
 /// Maximum blobs queued for forwarding to one voter (4 MiB of digests). The rest are sent before the commit.
 pub const FORWARDED_WAITING_MAX: usize = 128 << 10;
 
-/// A pushing voter counts as gone if it has no pending request and sends less than [`GIVER_BYTES_MIN`] in this time.
+/// A pushing voter counts as gone if it has no pending request and sends less than [`SENDER_BYTES_MIN`] in this time.
 /// The receiver then fetches the blobs itself.
-pub const GIVER_QUIET_MAX: Duration = Duration::from_secs(2);
+pub const SENDER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Minimum bytes per [`GIVER_QUIET_MAX`] from an active sender. Heartbeats alone are far below it.
-pub const GIVER_BYTES_MIN: u64 = 4 << 10;
+/// Minimum bytes per [`SENDER_IDLE_TIMEOUT`] from an active sender. Heartbeats alone are far below it.
+pub const SENDER_BYTES_MIN: u64 = 4 << 10;
 
 /// How long to wait for blobs in transit when none arrives. Equals a member's timeout for a few megabytes.
 pub const ARRIVAL_STALLED_MAX: Duration = Duration::from_secs(20);
 
 /// How long a push waits for blobs that the receiver has already requested elsewhere: one response at 8 Mbit/s. Kept
 /// short because the quorum may need that voter, and a publisher waits only 10 s.
-pub const GIVER_WAITS_MAX: Duration = Duration::from_secs(4);
+pub const PUSH_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// How long a commit without a quorum waits for earlier transfers to a voter that it may need.
 pub const QUORUM_WITHOUT_SLOW_WITHIN: Duration = Duration::from_secs(2);
 
 /// Polling interval while waiting for blobs in transit.
-pub const ARRIVAL_LOOK_EACH: Duration = Duration::from_millis(10);
+pub const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a member waits for the local voter to request missing blobs. Enough unless the voter is fetching older
 /// versions.
-pub const VOTER_ASKS_WITHIN: Duration = Duration::from_millis(500);
+pub const VOTER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum parsed manifests in a voter's cache.
 pub const RECENT_KEPT: usize = 8;
@@ -245,26 +249,26 @@ pub const RECENT_ENTRIES_MAX: usize = 35_000;
 
 /// Delay before a voter applies small deltas. They are safe in its log, so members go first. A request for a missing
 /// blob ends the delay.
-pub const MAKE_AFTER: Duration = Duration::from_millis(200);
+pub const DELTA_APPLY_DELAY: Duration = Duration::from_millis(200);
 
-/// Maximum extension of [`MAKE_AFTER`] while a member has yet to apply the version. Less than [`HELD_WITHIN`].
-pub const MAKE_AFTER_MEMBERS: Duration = Duration::from_secs(1);
+/// Maximum extension of [`DELTA_APPLY_DELAY`] while a member has yet to apply the version. Less than [`HELD_WITHIN`].
+pub const DELTA_APPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Timeout for content to be built from a committed delta, which normally takes milliseconds.
-pub const MADE_WITHIN: Duration = Duration::from_secs(2);
+pub const DELTA_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum uncompressed bytes that an inline delta adds and removes, so that it applies within [`MADE_WITHIN`]. A
+/// Maximum uncompressed bytes that an inline delta adds and removes, so that it applies within [`DELTA_APPLY_TIMEOUT`]. A
 /// quorum builds larger changes before the commit.
-pub const MADE_LATER_BYTES_MAX: u64 = 128 << 20;
+pub const INLINE_DELTA_BYTES_MAX: u64 = 128 << 20;
 
 /// Timeout of a request for a delta. Whole blobs are fetched after it.
 pub const DELTA_WITHIN: Duration = Duration::from_secs(5);
 
 /// Uncompressed bytes of delta output that are buffered before they are written as one pack.
-pub const MADE_PACK_BYTES: usize = 8 << 20;
+pub const DELTA_PACK_BYTES: usize = 8 << 20;
 
 /// Polling interval while waiting for content to be built from a delta.
-pub const MADE_LOOK_EACH: Duration = Duration::from_millis(10);
+pub const DELTA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Delay before syncing content built from committed deltas. Members on the same disk go first, and one sync covers
 /// several versions.
@@ -275,13 +279,13 @@ pub const SETTLE_AFTER: Duration = Duration::from_millis(200);
 pub const HELD_WITHIN: Duration = Duration::from_secs(2);
 
 /// Polling interval during [`HELD_WITHIN`].
-pub const HELD_LOOK_EACH: Duration = Duration::from_millis(50);
+pub const HELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a blob that was reported present is pinned against garbage collection. Meant to outlast any publish.
-pub const PROMISED_FOR: Duration = Duration::from_secs(3600);
+pub const BLOB_PIN_DURATION: Duration = Duration::from_secs(3600);
 
 /// Interval between blob garbage collections. Each one reads the manifests of all versions.
-pub const COLLECT_EACH: Duration = Duration::from_secs(600);
+pub const COLLECT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Maximum concurrent load balancer probes. Each takes milliseconds.
 pub const CHECKS_AT_ONCE: usize = 256;
@@ -290,7 +294,7 @@ pub const CHECKS_AT_ONCE: usize = 256;
 pub const DRAINED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Time without a probe after which a load balancer counts as gone.
-pub const CHECKER_GONE: Duration = Duration::from_secs(15);
+pub const LOAD_BALANCER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Consecutive failed HTTP probes after which a load balancer is assumed to stop sending traffic: HAProxy's `fall` and
 /// Kubernetes' `failureThreshold`.
@@ -300,22 +304,22 @@ pub const PROBES_TO_FALL: u32 = 3;
 pub const PROBES_TO_RISE: u32 = 2;
 
 /// Polling interval while a draining machine waits for client connections to close.
-pub const SESSIONS_LOOK_EACH: Duration = Duration::from_millis(50);
+pub const CONNECTIONS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum drain slots that a machine tries, at one log entry each, before it queues for all that it tried.
-pub const TURNS_TRIED_MAX: u32 = 8;
+pub const DRAIN_SLOTS_TRIED_MAX: u32 = 8;
 
 /// Retry delay after a failed request for a drain slot.
-pub const TURN_AGAIN_AFTER: Duration = Duration::from_millis(500);
+pub const DRAIN_SLOT_RETRY: Duration = Duration::from_millis(500);
 
 /// Lock delay of an expired drain slot. Load balancers still avoid a machine whose agent is stalled or restarting.
-pub const TURN_GRACE: Duration = Duration::from_secs(10);
+pub const DRAIN_SLOT_LOCK_DELAY: Duration = Duration::from_secs(10);
 
 /// Delay before a voter refetches a version that did not fit on its disk, unless free space grows.
 pub const FULL_FOR: Duration = Duration::from_secs(30);
 
 /// Growth in free bytes that triggers such a refetch. Free space always fluctuates on a shared disk.
-pub const ROOM_MORE_BYTES: u64 = 256 << 10;
+pub const FREE_SPACE_GROWTH_BYTES: u64 = 256 << 10;
 
 /// Retry delay for an undelivered report, since some failures are immediate.
 pub(crate) const REPORT_RESEND_AFTER: Duration = Duration::from_millis(250);

@@ -165,7 +165,7 @@ async fn run_term(singleton: Arc<impl Singleton>, lease: &Lease, stop: &Cancella
         stop.run_until_cancelled(lease.lost()).await;
         lease.resign();
         // Timers fire late, so a tenth of the budget is kept back.
-        let left = lease.standing().borrow().remaining().min(lease.stop_budget());
+        let left = lease.session_status().borrow().remaining().min(lease.stop_budget());
         timeout(left - left / 10, async {
             closing.cancelled().await;
             sleep(SHUTDOWN_BUDGET).await;
@@ -194,7 +194,7 @@ async fn run_term(singleton: Arc<impl Singleton>, lease: &Lease, stop: &Cancella
 
 /// Holds `lease` until `run` is dropped, even if a runtime that shuts down drops the supervising task first.
 async fn run_until_deadline(singleton: Arc<impl Singleton>, lease: Lease) -> Result<(), BoxError> {
-    let status = lease.standing();
+    let status = lease.session_status();
     let mut work = pin!(singleton.run(lease.lend()));
     // After a pause of the process, this task can wake before the task that aborts it.
     poll_fn(|context| {

@@ -143,7 +143,7 @@ impl TestCluster {
                 }
                 for node in majority {
                     let Ok(voter) = self.nodes[node].1.running() else { continue };
-                    let leads = || voter.replica().reign().is_some_and(|leadership| leadership.borrow().is_some());
+                    let leads = || voter.replica().leadership().is_some_and(|leadership| leadership.borrow().is_some());
                     if leads() && voter.replica().read().await.is_ok() && leads() {
                         return Ok(node);
                     }

@@ -25,7 +25,7 @@ use crate::content::QuorumContent;
 pub use crate::content::shared::{download_all, upload_all};
 use crate::error::{Error, Result};
 use crate::leader::LeaderContext;
-use crate::limits::PROMISED_FOR;
+use crate::limits::BLOB_PIN_DURATION;
 use crate::server::leader::FENCE_DIR;
 
 /// A running cluster node. [`crate::Builder`] starts one with the common settings. Dropping it aborts its background
@@ -43,7 +43,7 @@ impl Voter {
     /// # Errors
     /// [`Error::Start`] if the data directory cannot be opened or the replica fails to start.
     pub async fn start(settings: Settings, start: Start) -> Result<Self> {
-        Self::start_keeping(settings, start, PROMISED_FOR).await
+        Self::start_keeping(settings, start, BLOB_PIN_DURATION).await
     }
 
     /// Like [`Voter::start`], but pins unreferenced content for `content_kept` (and less than twice that). A publish
@@ -131,7 +131,7 @@ fn open_store(dir: &Path) -> Result<Arc<BlobStore>> {
 
 async fn lead(replica: Replica, content: QuorumContent, data: PathBuf) {
     replica.ready().await;
-    let Some(leadership) = replica.reign() else { return };
+    let Some(leadership) = replica.leadership() else { return };
     let mut objects = replica.objects();
     let (publish, states) = watch::channel(objects.state());
     let node = LeaderContext { replica, content, states, leadership, data };

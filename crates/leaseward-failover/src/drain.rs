@@ -16,7 +16,7 @@ use leaseward_state::{Command, MachineName, ServerName, State, Term, TimerName};
 use crate::limits::{DRAIN_TICK, OBSTACLES_NAMED_MAX};
 use crate::obstacle::Obstacles;
 use crate::plan::Plan;
-use crate::predict::foresee;
+use crate::predict::predict;
 
 /// Adds the ends of drains to a plan. `idle` is the time since the last entry.
 pub fn end_drains(plan: &mut Plan, state: &State, idle: Duration, term: Term) {
@@ -35,9 +35,8 @@ pub fn end_drains(plan: &mut Plan, state: &State, idle: Duration, term: Term) {
         }
     }
 
-    // Cluster time advances only with entries, and an idle cluster has none.
     match tick.map(|tick| tick.saturating_sub(idle)) {
-        Some(left) if left.is_zero() => plan.commands.push(Command::EndPauses { term }),
+        Some(left) if left.is_zero() => plan.commands.push(Command::tick(term)),
         Some(left) => plan.schedule_round(left),
         None => {}
     }
@@ -117,7 +116,7 @@ pub fn default_deadline(state: &State, machine: &MachineName) -> Duration {
         .filter_map(|(_, service)| servers.get(&service.activation.as_ref()?.server).map(|_| service.spec.cycle_ms()));
     let timer = running_timers(state, machine).map(|(_, timer)| timer.spec.timeout_ms + timer.spec.stop_grace_ms).max();
     let cordon = Some(Cordon { why: String::new(), drains: true, quarantine: false, until: None });
-    let predicted = foresee(state, &Command::Cordon { machine: machine.clone(), cordon }).unwrap_or_default();
+    let predicted = predict(state, &Command::Cordon { machine: machine.clone(), cordon }).unwrap_or_default();
     let any_leaves =
         predicted.iter().any(|prediction| servers.contains_key(&prediction.server) && prediction.to != prediction.from);
     let others = services.chain(timer).map(Duration::from_millis).chain(any_leaves.then_some(DRAIN_MARGIN));

@@ -10,6 +10,7 @@
 //! leader's plan is harmless, and the placement rules may change between releases.
 
 mod drain;
+mod legacy;
 pub mod limits;
 pub mod manager;
 pub mod master;

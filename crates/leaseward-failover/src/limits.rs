@@ -1,12 +1,16 @@
 //! The limits and timeouts of this crate, each with its unit and reason.
 
+mod legacy;
+
+#[doc(hidden)]
+pub use self::legacy::*;
 use std::time::Duration;
 
 /// Proposals of one plan that are in flight at the same time.
 pub const PROPOSALS_AT_ONCE: usize = 64;
 
 /// Delay before the leader plans again after a failed proposal.
-pub const PLAN_AGAIN: Duration = Duration::from_millis(20);
+pub const PLAN_RETRY: Duration = Duration::from_millis(20);
 
 /// How long the leader waits for a commit to appear in the published state. After that, the agent finds the order
 /// in its own view.
@@ -16,10 +20,10 @@ pub const PUBLISHED_WITHIN: Duration = Duration::from_secs(1);
 pub const ORDER_TAKEN_WITHIN: Duration = Duration::from_secs(2);
 
 /// Machines that are lost within this time of one another are lost at once.
-pub const BRAKE_WINDOW: Duration = Duration::from_secs(5);
+pub const MASS_LOSS_WINDOW: Duration = Duration::from_secs(5);
 
 /// Interval at which the wall clock is rechecked while a deadline depends on it, because it can be set.
-pub const CLOCK_AGAIN: Duration = Duration::from_secs(10);
+pub const WALL_CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Machines whose losses are recorded within this many milliseconds of one another were lost together.
 pub const LOST_TOGETHER_MS: u64 = 200;
@@ -29,7 +33,7 @@ pub const LOST_TOGETHER_MS: u64 = 200;
 pub const QUARANTINED_PERCENT_MAX: usize = 25;
 
 /// Planning rounds after which a dry run stops, in case it never converges.
-pub const FORESEEN_ROUNDS_MAX: usize = 1_000;
+pub const PREDICTION_ROUNDS_MAX: usize = 1_000;
 
 /// Waiting servers above which a dry run starts them all in one round.
 pub(crate) const DRY_RUN_QUEUE_MAX: usize = 32;

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use leaseward_state::command::Reply;
 use leaseward_state::feature::CLOCK_STEPS;
-use leaseward_state::internal::unit_wait;
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, State, Term, UnixMillis};
 use tokio::sync::watch;
@@ -19,10 +18,11 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{debug, info};
 
 use crate::drain::end_drains;
-use crate::limits::{PERIOD_TICK, PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN, RESTORE_WAIT_TICK};
+use crate::limits::{PLAN_RETRY, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN};
 use crate::manager::NodeManager;
 use crate::plan::instances::InstancePlanner;
 use crate::plan::service::ServicePlanner;
+use crate::plan::ticks::TickPlanner;
 use crate::plan::{LeaderObservations, plan};
 
 #[doc(hidden)]
@@ -51,7 +51,7 @@ pub async fn run(
     let mut observed = LeaderObservations::default();
     let mut services = ServicePlanner::default();
     let mut instances = InstancePlanner::default();
-    let (mut last_term, mut tick) = (None, None);
+    let (mut ticks, mut last_term) = (TickPlanner::default(), None);
     let mut last_entry = (states.borrow().elapsed(), clock.now());
 
     loop {
@@ -76,44 +76,18 @@ pub async fn run(
             let now = clock.now();
             let idle = (state.feature_level() >= CLOCK_STEPS).then(|| now.saturating_sub(last_entry.1));
             let present = idle.map(|idle| UnixMillis(state.now().0.saturating_add(idle.as_millis() as u64)));
-            observed.look(&state, now, present.unwrap_or_else(|| clock.wall()));
+            observed.observe(&state, now, present.unwrap_or_else(|| clock.wall()));
 
             let mut planned = plan(&state, &observed, now, term);
             end_drains(&mut planned, &state, idle.unwrap_or_default(), term);
             services.extend(&mut planned, &state, now, term);
             instances.extend(&mut planned, &state, now, term);
-
-            // Cluster time advances only with entries, and an idle cluster has none.
-            tick = state.restore_wait().map(|left| tick.unwrap_or(now + left.min(RESTORE_WAIT_TICK)));
-            if tick.take_if(|due| *due <= now).is_some() {
-                planned.commands.push(Command::EndPauses { term });
-            }
-            tick.inspect(|due| planned.schedule_round(*due - now));
-
-            // The waits for first results of standby and unit checks also end only with an entry.
-            match state
-                .standby_wait()
-                .into_iter()
-                .chain(unit_wait(&state))
-                .min()
-                .map(|left| left.saturating_sub(idle.unwrap_or_default()))
-            {
-                Some(left) if left.is_zero() => planned.commands.push(Command::EndPauses { term }),
-                Some(left) => planned.schedule_round(left),
-                None => {}
-            }
-
-            // Record the progress of windows and deadlines, so that a restart of all nodes repeats little of them.
-            match idle {
-                Some(idle) if idle < PERIOD_TICK => planned.schedule_round(PERIOD_TICK - idle),
-                Some(_) if state.has_running_periods() => planned.commands.push(Command::EndPauses { term }),
-                _ => {}
-            }
+            ticks.extend(&mut planned, &state, now, idle, term);
 
             // A failed proposal may leave the state unchanged, so only a timer is sure to wake the loop.
             again = planned.again;
             if !planned.commands.is_empty() && !propose_all(&propose, &managers, &states, planned.commands).await {
-                again = Some(PLAN_AGAIN);
+                again = Some(PLAN_RETRY);
             }
         }
 

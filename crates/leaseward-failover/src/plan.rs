@@ -12,6 +12,7 @@ mod relocate;
 mod retry;
 mod round;
 pub mod service;
+pub(crate) mod ticks;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ use leaseward_state::internal::{failure_budget, server_grace_ms};
 use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Server};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
 
-use crate::limits::{BRAKE_WINDOW, LOST_TOGETHER_MS};
+use crate::limits::{LOST_TOGETHER_MS, MASS_LOSS_WINDOW};
 use crate::placement::Load;
 use round::Round;
 
@@ -42,7 +43,7 @@ pub struct LeaderObservations {
 
 impl LeaderObservations {
     /// Records new observations from the state, and drops those that no longer apply.
-    pub fn look(&mut self, state: &State, now: Duration, wall: UnixMillis) {
+    pub fn observe(&mut self, state: &State, now: Duration, wall: UnixMillis) {
         // The state's own time may be ahead, if the leader before had a faster wall clock.
         self.wall = wall.max(state.now());
         let expired: BTreeMap<_, _> = state
@@ -193,7 +194,7 @@ pub fn brake(state: &State, observed: &LeaderObservations, now: Duration) -> Opt
     let newest = *lost.values().max()?;
     let together: BTreeSet<_> = lost
         .iter()
-        .filter(|(_, observed_at)| newest.saturating_sub(**observed_at) <= BRAKE_WINDOW)
+        .filter(|(_, observed_at)| newest.saturating_sub(**observed_at) <= MASS_LOSS_WINDOW)
         .map(|(name, _)| *name)
         .collect();
     let total = state.machines().count();

@@ -20,14 +20,14 @@ use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, Serve
 use leaseward_state::service::{ServiceAction, ServiceReport};
 use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, ServiceName, State, Term};
 
-use crate::limits::{DRY_RUN_QUEUE_MAX, FORESEEN_ROUNDS_MAX};
+use crate::limits::{DRY_RUN_QUEUE_MAX, PREDICTION_ROUNDS_MAX};
 use crate::obstacle::Obstacles;
 use crate::plan::instances::steps_without_waits;
 use crate::plan::service::next_step;
 use crate::plan::{LeaderObservations, plan_assuming};
 
 #[doc(hidden)]
-pub use Prediction as Foreseen;
+pub use {Prediction as Foreseen, predict as foresee, predict_deaths as foresee_deaths};
 
 /// The predicted effect on one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Prediction {
 ///
 /// # Errors
 /// The refusal, in its reply.
-pub fn foresee(state: &State, command: &Command) -> Result<Vec<Prediction>, Reply> {
+pub fn predict(state: &State, command: &Command) -> Result<Vec<Prediction>, Reply> {
     let mut dry_run = DryRun::new(state);
     match dry_run.apply(command.clone()) {
         refused @ Reply::Refused(_) => Err(refused),
@@ -69,7 +69,7 @@ pub fn foresee(state: &State, command: &Command) -> Result<Vec<Prediction>, Repl
 
 /// Predicts the effect on each affected server if these machines failed now without warning.
 #[must_use]
-pub fn foresee_deaths(state: &State, machines: &[MachineName]) -> Vec<Prediction> {
+pub fn predict_deaths(state: &State, machines: &[MachineName]) -> Vec<Prediction> {
     let mut dry_run = DryRun::new(state);
     dry_run.apply(loss_of(state, machines));
     dry_run.settle(state)
@@ -121,12 +121,12 @@ impl DryRun {
     /// Runs the planner and the simulated machines until the state stops changing.
     fn settle(&mut self, before: &State) -> Vec<Prediction> {
         self.pass_new_checks();
-        for _ in 0..FORESEEN_ROUNDS_MAX {
+        for _ in 0..PREDICTION_ROUNDS_MAX {
             let mut changed = self.simulate_services() | self.simulate_machines(before);
 
             // All waits count as elapsed. Their lengths are computed instead.
             let mut observed = LeaderObservations::default();
-            observed.look(&self.state, Duration::ZERO, self.state.now());
+            observed.observe(&self.state, Duration::ZERO, self.state.now());
             let late = Duration::from_secs(366 * 86_400);
             let planned = plan_assuming(self.has_long_queue(), &self.state, &observed, late, TERM);
             self.why_not = planned.waiting;
@@ -198,7 +198,7 @@ impl DryRun {
     /// Lengthens the wait of a server that is down by the slowest stop among those that it displaces.
     fn add_displacement_waits(&mut self, before: &State) {
         let (state, base_waits) = (&self.state, self.waits.clone());
-        for recorded in state.ledger().rev().take_while(|event| event.revision > before.revision()) {
+        for recorded in state.event_history().rev().take_while(|event| event.revision > before.revision()) {
             let Event::ServerMoving { server: victim, .. } = &recorded.event else { continue };
             let Some((name, _)) =
                 state.planned_move(victim, recorded.revision).and_then(|planned| planned.room_for.as_ref())
@@ -451,7 +451,7 @@ fn is_up(server: &Server) -> bool {
 pub fn last_stop_ms(state: &State, name: &ServerName) -> Option<u64> {
     let mut began: Option<u64> = None;
     let mut took = None;
-    for recorded in state.ledger() {
+    for recorded in state.event_history() {
         match &recorded.event {
             Event::ServerReported { server, status: ServerStatus::Stopping, .. } if server == name => {
                 began = Some(state.age_ms(recorded.at, recorded.revision));
@@ -474,7 +474,7 @@ pub fn last_stop_ms(state: &State, name: &ServerName) -> Option<u64> {
 pub fn last_start_ms(state: &State, name: &ServerName) -> Option<u64> {
     let mut began: Option<u64> = None;
     let mut took = None;
-    for recorded in state.ledger() {
+    for recorded in state.event_history() {
         match &recorded.event {
             Event::ServerAssigned { server, .. } if server == name => {
                 began = Some(state.age_ms(recorded.at, recorded.revision));

@@ -34,7 +34,7 @@ use crate::access::revocation::while_allowed;
 use crate::access::source::Source;
 use crate::api::Api;
 use crate::legacy::hook_output;
-use crate::limits::HEAR_WITHIN;
+use crate::limits::FIRST_READ_TIMEOUT;
 use crate::problem;
 use crate::response::Fault;
 
@@ -236,7 +236,7 @@ async fn authorization_state(api: &Api, needs_leader: bool, reads_log: bool) -> 
         return Ok(local);
     }
     let now = if !needs_leader {
-        match timeout(HEAR_WITHIN + network_allowance(&api.replica), api.read_linearizable()).await {
+        match timeout(FIRST_READ_TIMEOUT + network_allowance(&api.replica), api.read_linearizable()).await {
             Ok(Ok(now)) => now,
             // Its response would include entries that are not applied yet, so the tokens in those count.
             _ if reads_log => {

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use leaseward_failover::predict::foresee;
+use leaseward_failover::predict::predict;
 use leaseward_raft::Replica;
 use leaseward_state::audit::Principal;
 use leaseward_state::command::Condition;
@@ -221,7 +221,7 @@ impl Api {
             Ok(state) => before_next_write(state),
             Err(fault) => return fault,
         };
-        match foresee(&state, &command) {
+        match predict(&state, &command) {
             Err(Reply::Refused(refusal)) => self.refusal_fault(unwrap_atomic(&refusal, wrapped)),
             Err(_) => Fault::DryRun(Box::new(prediction(&state, command.name().to_owned(), &[]))),
             Ok(predictions) => {
@@ -253,7 +253,8 @@ impl Api {
     /// Returns the leader's name, unless it has been silent for too long. Without a quorum no successor is elected, so
     /// the last known leader would otherwise be reported forever.
     pub(crate) fn reachable_leader(&self) -> Option<String> {
-        self.leader_name().filter(|_| self.replica.heard_leader_ago().is_none_or(|silence| silence < LEADER_SILENT_MAX))
+        self.leader_name()
+            .filter(|_| self.replica.leader_contact_age().is_none_or(|silence| silence < LEADER_SILENT_MAX))
     }
 
     /// Returns the name of the leader that this node knows of.

@@ -1,5 +1,9 @@
 //! The API's limits and defaults, each with its unit and rationale.
 
+mod legacy;
+
+#[doc(hidden)]
+pub use self::legacy::*;
 use std::time::Duration;
 
 /// How long a node waits for a reading of the leader's clock. The leader has just confirmed a read.
@@ -12,7 +16,7 @@ pub(crate) const FIRST_CHECK_WAIT: Duration = Duration::from_secs(5);
 pub const BODY_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum size of a list of digests, in bytes: about 60,000 digests.
-pub const NAMES_BYTES_MAX: usize = 4 << 20;
+pub const DIGEST_LIST_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum size of a blob, in bytes. Matches the content store's limit.
 pub const BLOB_BYTES_MAX: usize = leaseward_sync::limits::BLOB_BYTES_MAX;
@@ -35,7 +39,7 @@ pub const DELTAS_KEPT_BYTES_MAX: usize = 8 << 20;
 pub const PUBLISH_TRIES: u64 = 8;
 
 /// Default number of items per page.
-pub const PAGE_USUAL: usize = 200;
+pub const PAGE_DEFAULT: usize = 200;
 
 /// Maximum number of items per page: about one megabyte.
 pub const PAGE_MAX: usize = 1_000;
@@ -66,7 +70,7 @@ pub const REQUEST_WITHIN: Duration = Duration::from_secs(30);
 pub const STREAM_COMMENT: Duration = Duration::from_secs(10);
 
 /// Interval at which event streams and long polls check that this node is still current.
-pub const STREAM_LOOK_EACH: Duration = Duration::from_secs(1);
+pub const STREAM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When its state is older than this, a node must refresh it or end its event streams and long polls.
 pub const STREAM_BEHIND_MAX: Duration = Duration::from_secs(3);
@@ -75,7 +79,7 @@ pub const STREAM_BEHIND_MAX: Duration = Duration::from_secs(3);
 pub const STREAM_EVENTS_AT_ONCE: usize = 256;
 
 /// Minimum interval between messages of a revision stream. Each one makes the client read everything again.
-pub const REVISIONS_EACH_MIN: Duration = Duration::from_millis(100);
+pub const REVISION_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Age of a version at which a node that lacks its content is reported. A commit needs the content on a quorum only.
 pub const CONTENT_LATE_AFTER: Duration = Duration::from_secs(10);
@@ -94,10 +98,10 @@ pub const LEADER_SILENT_MAX: Duration = Duration::from_secs(5);
 
 /// Time that a newly started node waits to learn of access tokens before it serves a read from local state. Short,
 /// because without a quorum operators need that state and query it repeatedly.
-pub const HEAR_WITHIN: Duration = Duration::from_secs(1);
+pub const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Default time to live of a session, in milliseconds.
-pub const TTL_MS_USUAL: u64 = 3_000;
+pub const TTL_MS_DEFAULT: u64 = 3_000;
 
 /// Maximum number of events, and of failures, in an explanation, so that it fits on one screen.
 pub const EXPLAINED_EVENTS: usize = 5;
@@ -109,7 +113,7 @@ pub const REFUSAL_BYTES_MAX: usize = 4_096;
 pub const KEY_BYTES_MAX: usize = 256;
 
 /// Default number of server log lines.
-pub const LINES_USUAL: u32 = 200;
+pub const LOG_LINES_DEFAULT: u32 = 200;
 
 /// Maximum number of API connections; lower if the open file limit is low. Each event stream uses one.
 pub const CONNECTIONS_MAX: usize = 16_384;

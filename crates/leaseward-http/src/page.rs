@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::api::Api;
 use crate::extract::{AsOf, Freshness};
-use crate::limits::{PAGE_MAX, PAGE_USUAL};
+use crate::limits::{PAGE_DEFAULT, PAGE_MAX};
 use crate::problem;
 use crate::response::Fault;
 
@@ -84,7 +84,7 @@ impl Page {
 
 /// Validates the `limit` parameter.
 pub(crate) fn page_limit(limit: Option<u32>) -> Result<usize, Fault> {
-    let limit = limit.map_or(PAGE_USUAL, |limit| limit as usize);
+    let limit = limit.map_or(PAGE_DEFAULT, |limit| limit as usize);
     if limit == 0 || limit > PAGE_MAX {
         return Err(problem::of(Code::Invalid, format!("`limit` must be between 1 and {PAGE_MAX}")).into());
     }

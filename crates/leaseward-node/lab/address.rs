@@ -44,7 +44,7 @@ async fn perform(addresses: &Addresses, words: &[&str]) -> Result<String, Addres
         ["probe", ip] => addresses.probe(&address(ip, "")).await?,
         ["watch", ip, for_ms] => {
             let address = address(ip, "");
-            tokio::time::timeout(milliseconds(for_ms), addresses.keep_an_eye_on(&address)).await.ok();
+            tokio::time::timeout(milliseconds(for_ms), addresses.monitor_for_failover(&address)).await.ok();
         }
         ["extend", server, valid_ms] => addresses.extend(&name(server), until(valid_ms)).await?,
         ["announce", server] => addresses.announce(&name(server)),

@@ -165,7 +165,7 @@ impl Addresses {
 
     /// Probes an address repeatedly until it is cancelled, so that a claim soon afterwards can skip its own probe. Use
     /// it for the addresses of a server that may fail over to this machine.
-    pub async fn keep_an_eye_on(&self, address: &FloatingAddress) {
+    pub async fn monitor_for_failover(&self, address: &FloatingAddress) {
         let Ok(ip) = parse(address) else { return };
         loop {
             let free = self.probe_conflict(address, ip).await.is_ok();

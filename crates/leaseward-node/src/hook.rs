@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::files;
-use crate::limits::{BEGINNING_MAX, HOOK_LEFTOVER_DELAY, LOG_BYTES_MAX};
+use crate::limits::{BLOCKED_SPAWNS_MAX, HOOK_LEFTOVER_DELAY, LOG_BYTES_MAX};
 use crate::os::clock::BootInstant;
 use crate::os::env_file;
 use crate::os::kernel;
@@ -64,7 +64,7 @@ impl SpawnPermit {
     fn try_acquire(record: &Path) -> Option<Self> {
         let mut spawning = SPAWNING.lock().expect("lock is not poisoned");
         let count = spawning.entry(record.to_owned()).or_default();
-        (*count < BEGINNING_MAX).then(|| {
+        (*count < BLOCKED_SPAWNS_MAX).then(|| {
             *count += 1;
             Self(record.to_owned())
         })

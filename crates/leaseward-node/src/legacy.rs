@@ -1,5 +1,7 @@
 //! Reads the cause from released error variants that have only a text field.
 
+mod methods;
+
 use std::io;
 
 use nix::errno::Errno;

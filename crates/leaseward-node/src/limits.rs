@@ -1,5 +1,9 @@
 //! The limits and timeouts of this crate, each with its unit and rationale.
 
+mod legacy;
+
+#[doc(hidden)]
+pub use self::legacy::*;
 use std::time::Duration;
 
 /// The furthest ahead that a deadline may be. Leases last a day at most, so more indicates a unit error.
@@ -59,7 +63,7 @@ pub const EVENTS_WAITING_MAX: usize = 1024;
 pub const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// Interval between log size checks. A log can exceed its limit in between.
-pub const LOG_LOOK_EACH: Duration = Duration::from_secs(2);
+pub const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Bytes that a log writer copies at a time: the default capacity of a pipe.
 pub(crate) const LOG_CHUNK_BYTES: usize = 64 << 10;
@@ -144,13 +148,13 @@ pub const ATTACK_SLEEP_SAMPLE: Duration = Duration::from_micros(200);
 pub const ATTACK_SERVERS_MAX: usize = 4;
 
 /// Timeout for each step of an attack. A process still running this long after its deadline is a survivor.
-pub const ATTACK_PATIENCE: Duration = Duration::from_secs(10);
+pub const ATTACK_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between cancellation checks during an attack, in milliseconds.
-pub const ATTACK_LOOK: u8 = 20;
+pub const ATTACK_POLL_MS: u8 = 20;
 
 /// How long victims are watched for new timestamps: about a hundred of their writes.
-pub const ATTACK_STILL: Duration = Duration::from_millis(30);
+pub const ATTACK_QUIET_TIME: Duration = Duration::from_millis(30);
 
 /// Maximum retries of a round when the machine is too busy to attack in time.
 pub const ATTACK_MISSES_MAX: usize = 10;
@@ -273,7 +277,7 @@ pub const MOUNTS_STACKED_MAX: usize = 16;
 
 /// How long a claim waits for an address conflict to end. The kernel removes a dead owner's address within about a
 /// second of its deadline, and a busy machine needs a little longer.
-pub const ADDRESS_PATIENCE: Duration = Duration::from_secs(3);
+pub const ADDRESS_CONFLICT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keepalives per watchdog timeout, so that two in a row may be late.
 pub const WATCHDOG_PETS: u32 = 4;
@@ -283,20 +287,20 @@ pub const WATCHDOG_NONE: Duration = Duration::from_secs(3_600);
 
 /// How long a server may be past its deadline before keepalives stop. This leaves time to kill it and release its
 /// mounts and addresses.
-pub const WATCHDOG_PATIENCE: Duration = Duration::from_millis(500);
+pub const WATCHDOG_GRACE: Duration = Duration::from_millis(500);
 
 /// Maximum spawns per server that may be blocked on hung storage. It exceeds one because one of two concurrent forks
 /// can delay the other.
-pub const BEGINNING_MAX: usize = 3;
+pub const BLOCKED_SPAWNS_MAX: usize = 3;
 
 /// Maximum number of timeout guards started for one run of a hook.
 pub const GUARDS_MAX: u32 = 8;
 
 /// Interval between checks for a stuck teardown.
-pub const STUCK_LOOK: Duration = Duration::from_millis(50);
+pub const STUCK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a caller waits for a stuck teardown. A file system may be busy briefly.
-pub const STUCK_PATIENCE: Duration = Duration::from_secs(2);
+pub const STUCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an unmount must have failed before the server starts again on its machine instead. It covers a program that
 /// uses the file system briefly, or that closes its files once the server is gone.

@@ -40,7 +40,9 @@ use self::owner::held_mounts::HeldMounts;
 use crate::address::Addresses;
 use crate::error::{Error, io_error};
 use crate::hook::outcome::HookOutcome;
-use crate::limits::{COMMANDS_WAITING_MAX, EVENTS_WAITING_MAX, LOG_TAIL_BYTES_MAX, STUCK_LOOK, STUCK_PATIENCE};
+use crate::limits::{
+    COMMANDS_WAITING_MAX, EVENTS_WAITING_MAX, LOG_TAIL_BYTES_MAX, STUCK_CHECK_INTERVAL, STUCK_TIMEOUT,
+};
 use crate::os::clock::BootInstant;
 use crate::os::watchdog::Watchdog;
 pub use crate::shim::context::{Exec, ExecOutput};
@@ -454,14 +456,14 @@ impl Supervisor {
         let mut stop = pin!(self.stop(server, token, StopMode::Force));
         let mut stuck_since = None;
         loop {
-            if let Ok(done) = timeout(STUCK_LOOK, &mut stop).await {
+            if let Ok(done) = timeout(STUCK_CHECK_INTERVAL, &mut stop).await {
                 return done;
             }
             let Some(why) = self.request(|reply| Command::Stuck(server.clone(), reply)).await? else {
                 stuck_since = None;
                 continue;
             };
-            if *stuck_since.get_or_insert_with(BootInstant::now) + STUCK_PATIENCE < BootInstant::now() {
+            if *stuck_since.get_or_insert_with(BootInstant::now) + STUCK_TIMEOUT < BootInstant::now() {
                 return Err(Error::Remains { server: server.to_string(), token, why });
             }
         }

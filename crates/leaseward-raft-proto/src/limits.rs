@@ -1,5 +1,9 @@
 //! The limits and timeouts of this crate, each with its unit and reason.
 
+mod legacy;
+
+#[doc(hidden)]
+pub use self::legacy::*;
 use std::time::Duration;
 
 /// Largest frame on a control connection, in bytes.
@@ -19,22 +23,22 @@ pub const REQUESTS_PER_CONNECTION_MAX: usize = 4_096;
 
 /// Bytes of requests in progress on one connection: the largest frame plus headroom. Further requests stay in the
 /// socket.
-pub const QUESTIONS_BYTES_MAX: usize = 32 << 20;
+pub const REQUESTS_BYTES_MAX: usize = 32 << 20;
 
 /// Largest request of a client that is not content or a flat list, in bytes: the largest command, with room to spare.
 pub(crate) const STRUCTURED_REQUEST_BYTES_MAX: usize = 2 << 20;
 
 /// Largest request that counts as small, in bytes: renewals, reads and most commands.
-pub const SMALL_QUESTION_BYTES_MAX: usize = 64 << 10;
+pub const SMALL_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes of small requests in progress for all clients of a node: a million renewals.
-pub const CLIENTS_SMALL_QUESTIONS_BYTES_MAX: usize = 64 << 20;
+pub const CLIENTS_SMALL_REQUESTS_BYTES_MAX: usize = 64 << 20;
 
 /// Bytes of larger requests in progress for all clients of a node. Peers are few, and are not counted.
-pub const CLIENTS_LARGE_QUESTIONS_BYTES_MAX: usize = 64 << 20;
+pub const CLIENTS_LARGE_REQUESTS_BYTES_MAX: usize = 64 << 20;
 
 /// A client that stalls this long within a request is disconnected, because it holds budget that others need.
-pub const QUESTION_STALLED_MAX: Duration = Duration::from_secs(10);
+pub const REQUEST_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connections of clients that one node serves: half of 10,000 members, and a content connection from each of them.
 pub const CLIENTS_MAX: usize = 16_384;
@@ -55,7 +59,7 @@ pub const FRAMES_WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// Concurrent content requests per connection, each with a response of up to one frame. Enough to saturate a link;
 /// the waiting requests are small.
-pub const CONTENT_ANSWERS_MAX: usize = 8;
+pub const CONTENT_REQUESTS_MAX: usize = 8;
 
 /// Content reads that a node works on for all its clients together. Each may need a blocking thread.
 pub(crate) const CLIENT_READS_MAX: usize = 64;
@@ -94,19 +98,19 @@ pub(crate) const PREFETCH_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) const HOST_NAMES_MAX: usize = 1_024;
 
 /// Idle time before the first TCP keepalive probe, and the interval between probes.
-pub const KEEPALIVE_EACH: Duration = Duration::from_secs(1);
+pub const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Unanswered TCP keepalive probes that close a connection.
-pub const KEEPALIVE_LOOKS: u32 = 4;
+pub const TCP_KEEPALIVE_PROBES: u32 = 4;
 
 /// `TCP_USER_TIMEOUT`: closes connections to a machine that lost power and so sends no reset.
 pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
 
 /// Interval between pings on each connection that a node opens to a peer.
-pub const SPEAK_EACH: Duration = Duration::from_millis(500);
+pub const PEER_PING_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Silence during a request after which the node is pinged: one round trip around the world.
-pub const QUIET_BEFORE_ASKING: Duration = Duration::from_millis(300);
+pub const PING_AFTER_IDLE: Duration = Duration::from_millis(300);
 
 /// Timeout of that ping on a LAN, after which the caller tries another node. Together with the silence before it, one
 /// second.
@@ -114,7 +118,7 @@ pub const SILENT_AFTER: Duration = Duration::from_millis(700);
 
 /// Assumed minimum send rate, in bytes per millisecond (1 Mbit/s). Extends the timeout of a ping behind a large
 /// request.
-pub const SENT_AT_LEAST_PER_MILLI: u64 = 125;
+pub const SEND_BYTES_PER_MS_MIN: u64 = 125;
 
 /// Timeout of each step of the handshake on a LAN, in which the other side identifies itself.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -129,7 +133,7 @@ pub const CA_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
 pub const CA_CHAIN_MAX: usize = 4;
 
 /// How often a node with a new address announces it. Peers use an announcement for five times as long.
-pub const ANNOUNCE_EACH: Duration = Duration::from_secs(1);
+pub const ADDRESS_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout of a vote request. It covers two consecutive disk syncs: the candidate's and the voter's.
 pub const VOTE_WITHIN: Duration = Duration::from_secs(3);

@@ -1,5 +1,7 @@
 //! What only earlier releases need: their paths, which the crate root re-exports, and a message that they parse.
 
+mod methods;
+
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub use crate::runtime::simulation;

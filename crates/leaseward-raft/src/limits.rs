@@ -1,5 +1,9 @@
 //! The limits and timeouts of this crate, each with its unit and reason.
 
+mod legacy;
+
+#[doc(hidden)]
+pub use self::legacy::*;
 use std::time::Duration;
 
 /// How often a busy follower aligns its count of cluster time with the log. A change of leader loses at most this much.
@@ -39,7 +43,7 @@ pub(crate) const KEY_COMMAND_BYTES_MAX: usize = leaseward_state::internal::kv::R
 pub const PROPOSALS_WAITING_MAX: usize = 65_536;
 
 /// Queue length below which proposals are never refused for having waited: the leader handles this many promptly.
-pub const PROPOSALS_PATIENT_MAX: usize = 4 * BATCH_COMMANDS_MAX;
+pub const PROPOSALS_WITHOUT_TIMEOUT_MAX: usize = 4 * BATCH_COMMANDS_MAX;
 
 /// With a longer queue, a proposal that has waited this long is refused, because work done after the caller's
 /// timeout is wasted. Half of the caller's timeout for one attempt.
@@ -62,10 +66,10 @@ pub(crate) const BATCH_LINGER: Duration = Duration::from_millis(2);
 
 /// How long a deposed leader waits for the results of its proposals. The core may never deliver them, because they
 /// depend on the new leader's entries.
-pub const DEPOSED_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+pub const DEPOSED_RESULTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Size of one chunk of a snapshot transfer, in bytes.
-pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
+pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
 /// A snapshot is synced after each this many bytes. One large sync would hold up those of the log.
 pub(crate) const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
@@ -81,11 +85,11 @@ pub const RENEWALS_WAITING_MAX: usize = 262_144;
 
 /// Sessions whose last renewal a voter tracks individually and reports with its vote. Beyond it, the oldest share
 /// one timestamp.
-pub const WORDS_NAMED_MAX: usize = 16_384;
+pub const TRACKED_SESSIONS_MAX: usize = 16_384;
 
 /// Sessions listed in one confirmation round, to keep the request small. Beyond it, the round counts for all
 /// sessions.
-pub const RENEWED_NAMED_MAX: usize = 4_096;
+pub const ROUND_SESSIONS_MAX: usize = 4_096;
 
 /// The silence after which a confirmation round fails on a LAN. A distant voter gets a few round trips more.
 ///
@@ -97,7 +101,7 @@ pub const CONFIRM_TIMEOUT: Duration = Duration::from_millis(750);
 pub const SILENT_MAX: Duration = Duration::from_secs(3);
 
 /// Messages from a process can arrive this long after it exits, so they do not prove that it is alive.
-pub const ON_ITS_WAY_MAX: Duration = Duration::from_secs(1);
+pub const IN_TRANSIT_MAX: Duration = Duration::from_secs(1);
 
 /// The default lifetime of a machine's certificate.
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
@@ -106,7 +110,7 @@ pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 pub const ENROL_SKEW_MAX: Duration = Duration::from_secs(300);
 
 /// How often a node checks its certificate files and the cluster's TLS policy.
-pub const CERTIFICATE_CHECK_EACH: Duration = Duration::from_millis(500);
+pub const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A plaintext caller is listed for this long after its last request, or for its session's TTL if that is longer.
 pub const PLAINTEXT_LISTED_FOR: Duration = Duration::from_secs(5);
@@ -137,10 +141,10 @@ pub const LOG_BYTES_KEPT: u64 = 64 << 20;
 
 /// Interval at which changed acknowledged indexes are distributed and persisted. A full outage can lose this much
 /// of them.
-pub const REMEMBER_EACH: Duration = Duration::from_secs(5);
+pub const PEER_ACKS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Largest file of acknowledged indexes, in bytes. It holds one index per node.
-pub const RECALL_BYTES_MAX: usize = 64 << 10;
+pub const PEER_ACKS_BYTES_MAX: usize = 64 << 10;
 
 /// The most bytes of keys and history that a Raft node keeps in its state store. A larger state loads faster from a
 /// snapshot, and with less memory.
@@ -150,7 +154,7 @@ pub(crate) const STORE_KEY_BYTES_MAX: u64 = 32 << 20;
 pub const SNAPSHOTS_KEPT: usize = 2;
 
 /// The shortest time for which changes are gathered before they are written to the state store.
-pub const STORE_GATHERS_FOR: Duration = Duration::from_millis(500);
+pub const STORE_DELAY_MIN: Duration = Duration::from_millis(500);
 
 /// The time for which each changed record delays that write: about 100 times the CPU time that the record costs.
 pub(crate) const STORE_DELAY_PER_RECORD: Duration = Duration::from_millis(1);
@@ -192,7 +196,7 @@ pub const SLED_LOCK_RETRY: Duration = Duration::from_millis(5);
 pub const STATE_RECORD_BYTES_MAX: usize = 64 << 20;
 
 /// A leader that was not scheduled for longer than this has stalled, and extends its deadlines (rule R6).
-pub const DEAF_AFTER: Duration = Duration::from_millis(100);
+pub const LEADER_STALL_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// The shortest time between two warnings of a stalled leader, or of a stalled disk.
 pub(crate) const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(300);
@@ -202,16 +206,16 @@ pub(crate) const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(300);
 pub const DISK_WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// Interval at which a leader that should not lead, such as one with a nearly full disk, tries to transfer leadership.
-pub const STEPS_ASIDE_EACH: Duration = Duration::from_secs(5);
+pub const LEADER_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 
 /// After this long without a leader, which is longer than an election, a node checks whether it was removed.
 pub const REMOVED_AFTER: Duration = Duration::from_secs(2);
 
 /// Interval at which the leader requests the status of every node.
-pub const ASK_NODES_EACH: Duration = Duration::from_millis(250);
+pub const NODE_STATUS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A starting node logs the peers that it waits for after this long. Until then, they may be starting too.
-pub const RECALL_MISSED_AFTER: Duration = Duration::from_secs(10);
+pub const PEER_WAIT_LOGGED_AFTER: Duration = Duration::from_secs(10);
 
 /// The leader logs a node as unreachable, once, after this much silence. Shorter pauses are normal on a busy
 /// machine.
@@ -225,22 +229,22 @@ pub const GONE_SHARE: u32 = 6;
 pub const STEADY_SHARE: u32 = 3;
 
 /// Pending agent queries per node. They come from operators, not programs, so they are few.
-pub const QUESTIONS_WAITING_MAX: usize = 64;
+pub const AGENT_QUERIES_MAX: usize = 64;
 
 /// Duration of an agent's long poll for queries. The empty response lets the agent detect a lost node.
-pub const ASKED_ABOUT_WITHIN: Duration = Duration::from_secs(3);
+pub const AGENT_QUERY_POLL: Duration = Duration::from_secs(3);
 
-/// Timeout of an agent query. Longer than [`ASKED_ABOUT_WITHIN`], because the agent may be polling a lost node.
-pub const PRINTED_WITHIN: Duration = Duration::from_secs(5);
+/// Timeout of an agent query. Longer than [`AGENT_QUERY_POLL`], because the agent may be polling a lost node.
+pub const AGENT_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an agent waits for an action before it reports it as pending. Well below [`PRINTED_WITHIN`].
+/// How long an agent waits for an action before it reports it as pending. Well below [`AGENT_QUERY_TIMEOUT`].
 pub const ACTION_POLL: Duration = Duration::from_secs(2);
 
 /// After this long without a successful poll, both sides give up an action. It allows for two lost polls.
 pub const ACTION_ABANDONED_AFTER: Duration = Duration::from_secs(15);
 
 /// Server logs in one query result, in bytes: about two thousand lines, too little to delay other responses.
-pub const PRINTED_BYTES_MAX: usize = 256 << 10;
+pub const SERVER_LOG_BYTES_MAX: usize = 256 << 10;
 
 /// With fewer free inodes a disk counts as full: segments, snapshots and packs of content are new files.
 pub const FREE_INODES_MIN: u64 = 16;

@@ -52,7 +52,7 @@ use tokio::sync::watch;
 use crate::consensus::sessions::Sessions;
 use crate::consensus::state_machine::Published;
 use crate::consensus::wakeups::{Subscription, Topic};
-use crate::limits::PRINTED_WITHIN;
+use crate::limits::AGENT_QUERY_TIMEOUT;
 use crate::net::connection::CallError;
 use crate::net::connector::Connector;
 use crate::net::wire::{AgentQueryKind, AgentQueryResult, NodeStatus, Purpose, RpcRequest, RpcResponse};
@@ -175,7 +175,7 @@ impl Replica {
 
     /// Watches the term in which this node leads and has applied the entries of earlier terms.
     #[must_use]
-    pub fn reign(&self) -> Option<watch::Receiver<Option<Term>>> {
+    pub fn leadership(&self) -> Option<watch::Receiver<Option<Term>>> {
         Some(self.parts.view.core()?.leadership.clone())
     }
 
@@ -189,7 +189,7 @@ impl Replica {
     /// `None` if this process has received neither. Received entries may not be applied yet: see
     /// [`Replica::state_age`].
     #[must_use]
-    pub fn heard_leader_ago(&self) -> Option<Duration> {
+    pub fn leader_contact_age(&self) -> Option<Duration> {
         self.parts.view.leader_contact_age()
     }
 
@@ -307,15 +307,15 @@ impl Replica {
     }
 
     /// Queries a machine's agent. Returns `None` if it does not respond in time. Logs are limited to their last
-    /// [`crate::limits::PRINTED_BYTES_MAX`] bytes.
-    pub async fn told(&self, machine: MachineName, kind: AgentQueryKind) -> Option<AgentQueryResult> {
+    /// [`crate::limits::SERVER_LOG_BYTES_MAX`] bytes.
+    pub async fn query_agent(&self, machine: MachineName, kind: AgentQueryKind) -> Option<AgentQueryResult> {
         let mut tasks = TaskSet::new();
         for node in self.status().membership.nodes.into_keys().filter(|node| *node != self.node()) {
             let replica = self.clone();
             let request = RpcRequest::Told { machine: machine.clone(), about: kind.clone() };
             tasks.spawn(async move {
                 // Not on the control connection, which a node of an older release would close at this request.
-                match replica.ask(node, Purpose::Bulk, &request, PRINTED_WITHIN).await {
+                match replica.ask(node, Purpose::Bulk, &request, AGENT_QUERY_TIMEOUT).await {
                     Ok(RpcResponse::Told(result)) => result,
                     Ok(_) | Err(_) => None,
                 }

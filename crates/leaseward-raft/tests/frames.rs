@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::codec::{self, ENVELOPE_BYTES, Kind};
-use leaseward_raft::limits::{BULK_FRAME_BYTES_MAX, FRAME_BYTES_MAX, HELLO_BYTES_MAX, ON_ITS_WAY_MAX};
+use leaseward_raft::limits::{BULK_FRAME_BYTES_MAX, FRAME_BYTES_MAX, HELLO_BYTES_MAX, IN_TRANSIT_MAX};
 use leaseward_raft::net::frame::{self, FrameError};
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
 use leaseward_raft::{Replica, Settings, Start, Timing};
@@ -156,7 +156,7 @@ async fn mismatched_handshake_is_refused_with_its_reason() {
         let ping = frame::bytes(frame::message(Purpose::Control), &(0_u64, RpcRequest::Ping)).expect("it fits");
         first.write_all(&ping).await.expect("the connection is still open");
     }
-    assert!(began.elapsed() >= ON_ITS_WAY_MAX, "an in-flight message proves nothing");
+    assert!(began.elapsed() >= IN_TRANSIT_MAX, "an in-flight message proves nothing");
     node.assert_healthy().await;
 }
 

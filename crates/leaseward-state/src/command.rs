@@ -532,6 +532,14 @@ pub enum Reply {
 }
 
 impl Command {
+    /// Returns a command whose purpose is its log entry: cluster time advances only with entries, and an idle cluster
+    /// has none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tick(term: Term) -> Self {
+        Self::EndPauses { term }
+    }
+
     /// Returns the command as proposed on behalf of `principal`.
     #[must_use]
     pub fn by(self, principal: Principal) -> Self {

@@ -1,5 +1,9 @@
 //! The limits of the replicated state, each with its unit and reason.
 
+mod legacy;
+
+#[doc(hidden)]
+pub use self::legacy::*;
 pub(crate) mod keys;
 
 /// Longest name of an object, in bytes: it must fit a file name together with our own suffixes.
@@ -52,26 +56,26 @@ pub const ROLES_MAX: usize = 32;
 pub const SETS_MAX: usize = 1_000;
 
 /// Removed sets whose last version number is retained. The oldest is dropped first.
-pub const FORGOTTEN_SETS_MAX: usize = 1_000;
+pub const REMOVED_SETS_MAX: usize = 1_000;
 
 /// Versions that a config set may keep. The oldest are deleted first, except those in use.
 pub const VERSIONS_KEPT_MAX: usize = 1_000;
 
 /// Versions that a config set keeps by default: weeks of changes, and few enough to browse.
-pub const VERSIONS_KEPT_USUAL: u32 = 100;
+pub const VERSIONS_KEPT_DEFAULT: u32 = 100;
 
 /// Programs that report their status for one config set. Each report costs an entry per version, so larger numbers
 /// should read an agent's files instead.
 pub const PROGRAMS_MAX: usize = 256;
 
 /// Versions of one config set that are marked as failed ones, newest last.
-pub const BAD_KEPT_MAX: usize = 100;
+pub const FAILED_VERSIONS_MAX: usize = 100;
 
 /// Default interval of drift scans, in milliseconds. A scan of 10,000 files takes 18 ms.
-pub const SCAN_EACH_MS: u64 = 60_000;
+pub const SCAN_INTERVAL_MS: u64 = 60_000;
 
 /// Shortest interval of drift scans, in milliseconds.
-pub const SCAN_EACH_MS_MIN: u64 = 100;
+pub const SCAN_INTERVAL_MS_MIN: u64 = 100;
 
 /// Patterns of paths that a set ignores.
 pub const IGNORES_MAX: usize = 256;
@@ -80,13 +84,13 @@ pub const IGNORES_MAX: usize = 256;
 pub const HOOK_MS_MAX: u64 = 60 * 60_000;
 
 /// Events in the event history, across all objects: two megabytes at 200 bytes each.
-pub const LEDGER_MAX: usize = 10_000;
+pub const EVENT_HISTORY_MAX: usize = 10_000;
 
 /// Failures of one server that are recorded, newest last.
 pub const FAILURES_KEPT_MAX: usize = 32;
 
 /// Machines in one list of candidates: more than a cluster has.
-pub const NAMES_MAX: usize = 1_000;
+pub const CANDIDATES_MAX: usize = 1_000;
 
 /// Losses of one machine that are recorded, newest last.
 pub const LOSSES_KEPT_MAX: usize = 16;
@@ -95,16 +99,16 @@ pub const LOSSES_KEPT_MAX: usize = 16;
 /// that is two kilobytes in an entry that is written at most every few seconds.
 pub const CLIENTS_KEPT_MAX: usize = 32;
 
-/// Replies kept for late retries; the newest are kept. This covers the two minutes of [`ANSWER_KEPT_MS`] at 1,000
+/// Replies kept for late retries; the newest are kept. This covers the two minutes of [`REPLY_KEPT_MS`] at 1,000
 /// writes a second, and under three seconds at 50,000.
-pub const ANSWERS_KEPT_MAX: usize = 131_072;
+pub const REPLIES_KEPT_MAX: usize = 131_072;
 
 /// How long the reply to a client's retry is kept, in milliseconds of cluster time: longer than any deadline.
-pub const ANSWER_KEPT_MS: u64 = 120_000;
+pub const REPLY_KEPT_MS: u64 = 120_000;
 
 /// How long the reply under a caller's own `Idempotency-Key` is kept, in milliseconds of cluster time: a day. A refusal
-/// is kept for [`ANSWER_KEPT_MS`].
-pub const NAMED_ANSWER_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
+/// is kept for [`REPLY_KEPT_MS`].
+pub const KEYED_REPLY_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Commands in one atomic command: a transaction people can still read.
 pub const ATOMIC_COMMANDS_MAX: usize = 128;
@@ -145,10 +149,10 @@ pub const DELTA_BYTES_MAX: usize = 256 << 10;
 
 /// Revisions that a restore skips: more than the old cluster can apply in 100 days at 10,000 a second. Fencing
 /// tokens have room for 2,800 such steps.
-pub const ANEW_REVISIONS: u64 = 100_000_000_000;
+pub const RESTORE_SKIPPED_REVISIONS: u64 = 100_000_000_000;
 
 /// Version numbers that a restore skips in each set: one a second for eleven days.
-pub const ANEW_VERSIONS: u64 = 1_000_000;
+pub const RESTORE_SKIPPED_VERSIONS: u64 = 1_000_000;
 
 /// The allowed lifetimes of machine certificates, in milliseconds. A member renews in the last third.
 pub const CERTIFICATE_LIFETIME_MS: std::ops::RangeInclusive<u64> = 10_000..=365 * 86_400_000;

@@ -56,7 +56,8 @@ pub enum Action {
 
 impl State {
     fn preparation(&self, name: &ServerName, server: &Server, machine: &MachineName) -> Option<Order> {
-        let target = server.heir().filter(|target| target.machine == *machine && server.wanted == Wanted::Running)?;
+        let target =
+            server.failover_target().filter(|target| target.machine == *machine && server.wanted == Wanted::Running)?;
         let action = Action::Prepare { spec: Box::new(server.spec.clone()) };
         Some(Order { server: name.clone(), token: target.token, action })
     }

@@ -204,7 +204,7 @@ impl Server {
 
     /// Returns the failover target for the current instance, if any.
     #[must_use]
-    pub fn heir(&self) -> Option<&FailoverTarget> {
+    pub fn failover_target(&self) -> Option<&FailoverTarget> {
         let token = match &self.placement {
             Placement::Assigned(assignment) => assignment.token,
             Placement::Expired(expired) => expired.token,

@@ -69,7 +69,7 @@ impl Revision {
     /// together apply.
     #[must_use]
     pub fn restores(self) -> u64 {
-        self.0 / crate::limits::ANEW_REVISIONS
+        self.0 / crate::limits::RESTORE_SKIPPED_REVISIONS
     }
 }
 

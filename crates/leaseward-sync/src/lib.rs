@@ -24,6 +24,7 @@ mod fs;
 #[cfg(feature = "fuzzing")]
 mod fuzzing;
 mod install;
+mod legacy;
 pub mod limits;
 pub mod member;
 mod origin;

@@ -1,5 +1,9 @@
 //! The limits and timing constants of config sync, with their units and reasons.
 
+mod legacy;
+
+#[doc(hidden)]
+pub use self::legacy::*;
 use std::time::Duration;
 
 /// How often a thread that waits for a blob checks whether the blob is still needed.
@@ -9,7 +13,7 @@ pub(crate) const BLOB_WAIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) const LATE_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for fetching content for a rollback. Short, because a version whose reload failed is live meanwhile.
-pub const FETCHED_FOR_WAY_BACK_WITHIN: Duration = Duration::from_secs(5);
+pub const ROLLBACK_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum uncompressed size of a blob, in bytes. Only manifests approach it, at about 120,000 paths.
 pub const BLOB_BYTES_MAX: usize = 16 << 20;
@@ -18,7 +22,7 @@ pub const BLOB_BYTES_MAX: usize = 16 << 20;
 pub const CHUNK_BYTES_MIN: usize = 16 << 10;
 
 /// Target chunk size in bytes: small enough to keep edits cheap, large enough to compress well.
-pub const CHUNK_BYTES_USUAL: usize = 64 << 10;
+pub const CHUNK_BYTES_TARGET: usize = 64 << 10;
 
 /// Maximum chunk size in bytes. A file up to this size is one chunk.
 pub const CHUNK_BYTES_MAX: usize = 256 << 10;
@@ -135,7 +139,7 @@ pub const RESERVE_ONE_IN: u64 = 20;
 pub const STORE_FLOOR_BYTES: u64 = 64 << 20;
 
 /// Bytes of blobs written between free space checks: a fraction of the store's reserve.
-pub const FLOOR_LOOK_EACH: usize = 1 << 20;
+pub const SPACE_CHECK_BYTES: usize = 1 << 20;
 
 /// Minimum disk usage of a file or directory, in bytes: one block.
 pub const BLOCK_BYTES: u64 = 4096;
@@ -201,7 +205,7 @@ pub(crate) const RELEASED_BYTES_MIN: usize = 8 << 20;
 
 /// How long reachable voters may fail to supply a version before the member reports it. Until then they may still be
 /// fetching it from each other.
-pub const GIVEN_WITHIN: Duration = Duration::from_secs(30);
+pub const FETCH_FAILURE_REPORTED_AFTER: Duration = Duration::from_secs(30);
 
 /// Longest retry delay for which a partly fetched version stays in memory instead of spilling to files.
 pub const HELD_FOR: Duration = Duration::from_secs(1);
@@ -211,14 +215,14 @@ pub const HELD_FOR: Duration = Duration::from_secs(1);
 pub const FRAMES_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum digests per request for frames.
-pub const FRAMES_ASKED_MAX: usize = 4_096;
+pub const FRAMES_PER_REQUEST_MAX: usize = 4_096;
 
 /// Directories for which a publisher keeps a stat cache, at about 150 bytes per file.
-pub const SEEN_FILES_MAX: usize = 64;
+pub const STAT_CACHES_MAX: usize = 64;
 
 /// The cost of opening a file, expressed in bytes. The stat cache is saved only if rereading would cost more than the
 /// cache's size.
-pub const SEEN_OPENING_BYTES: u64 = 4 << 10;
+pub const FILE_OPEN_COST_BYTES: u64 = 4 << 10;
 
 /// How long a file must be unchanged before its stamp is trusted: longer than any file system clock tick.
 pub const STAMP_OLD_ENOUGH: Duration = Duration::from_secs(3);
@@ -227,7 +231,7 @@ pub const STAMP_OLD_ENOUGH: Duration = Duration::from_secs(3);
 pub const OUTPUT_BYTES_MAX: usize = 1024;
 
 /// How long to wait for the rest of a failed hook's output.
-pub const SAID_WITHIN: Duration = Duration::from_secs(1);
+pub const HOOK_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum bytes of rendered or decrypted files per version. They are held in memory.
 pub const RENDERED_BYTES_MAX: u64 = 256 << 20;
@@ -290,7 +294,7 @@ pub const TEMPLATE_STACK_BYTES: usize = 8 << 20;
 pub const TEMPLATES_PROCESSOR_SECONDS: u64 = 10;
 
 /// Interrupted in-place switches that are recorded, in addition to the latest, until a version is complete.
-pub const HALVES_MAX: usize = 16;
+pub const INTERRUPTED_SWITCHES_MAX: usize = 16;
 
 /// Maximum watched directories per set; only scans cover the rest. Each watch uses 1 KiB of kernel memory.
 pub const WATCHES_MAX: usize = 8192;
@@ -330,9 +334,9 @@ pub(crate) const EARLIER_BACKUPS_MAX: usize = 9;
 
 /// Maximum bytes of locally edited files that one switch copies; further files are kept as hard links. Copies from
 /// earlier switches are deleted beyond this size, oldest first.
-pub const FOUND_BYTES_MAX: u64 = 64 << 20;
+pub const LOCAL_EDIT_BYTES_MAX: u64 = 64 << 20;
 
-/// As [`FOUND_BYTES_MAX`], for the number of copies from earlier switches.
+/// As [`LOCAL_EDIT_BYTES_MAX`], for the number of copies from earlier switches.
 pub(crate) const FOUND_FILES_MAX: usize = 10_000;
 
 /// How long a repair waits for an editor or a package manager after its work file last changed.
@@ -352,7 +356,7 @@ pub const DRIFTS_REPORTED_MAX: usize = 20;
 pub const PROGRESS_AFTER: Duration = Duration::from_millis(200);
 
 /// How often a running check hook is tested for cancellation.
-pub const AWAITED_LOOK_EACH: Duration = Duration::from_millis(100);
+pub const CHECK_CANCEL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a hook runs before it is reported.
 pub const STEP_SHOWN_AFTER: Duration = Duration::from_secs(2);
@@ -365,7 +369,7 @@ pub const COMMAND_BYTES_SHOWN: usize = 200;
 pub(crate) const SYNC_REPORT_BYTES_MIN: u64 = 1 << 20;
 
 /// Minimum interval between progress reports. Each report is a Raft log entry.
-pub const PROGRESS_EACH: Duration = Duration::from_secs(1);
+pub const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The received bytes in that interval that count as progress. Pings alone are far below it.
 pub(crate) const PROGRESS_BYTES_MIN: u64 = 1 << 10;
@@ -375,11 +379,11 @@ pub const REASON_CHARS: usize = 300;
 
 /// Maximum passes over the old tree's ignored files after a switch. The second pass finds nothing unless a program
 /// keeps writing inside that tree.
-pub const CARRY_PASSES_MAX: usize = 8;
+pub const PRESERVE_PASSES_MAX: usize = 8;
 
 /// Maximum exchanges to restore a file that a program replaces concurrently. Each retry needs another write within
 /// microseconds.
-pub const CARRY_SWAPS_MAX: usize = 8;
+pub const PRESERVE_SWAPS_MAX: usize = 8;
 
 /// Maximum overhead in bytes of a pack with one blob.
 pub const PACKED_BYTES_MORE: u64 = 128;
@@ -388,7 +392,7 @@ pub const PACKED_BYTES_MORE: u64 = 128;
 pub const RESOLVED_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often a missing set directory is checked. Its machine may be out of a load balancer meanwhile.
-pub const GONE_LOOK_EACH: Duration = Duration::from_secs(1);
+pub const MISSING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process that outlives its hook by this long is reported. Helpers that are about to exit are not.
 pub(crate) const SURVIVORS_AFTER: Duration = Duration::from_secs(1);

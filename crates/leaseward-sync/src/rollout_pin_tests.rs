@@ -149,7 +149,7 @@ fn refused_by(machines: &[&str]) -> Cluster {
 #[test]
 fn version_rejected_by_all_is_no_rollback_or_restore_target() {
     let mut cluster = refused_by(&MACHINES);
-    let restored = cluster.state.anew(UnixMillis(0)).unwrap();
+    let restored = cluster.state.restored(UnixMillis(0)).unwrap();
     assert_eq!(restored.set(&app()).unwrap().newest().unwrap().parent, 1);
     cluster.publish();
     assert_eq!((cluster.base(), cluster.wanted()), (1, [2, 2, 2]), "no member is assigned an older version");

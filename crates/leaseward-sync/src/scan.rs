@@ -36,8 +36,8 @@ use crate::fs::dir::{Dir, Kind, Parents, kind, link_target, read_range};
 use crate::fs::listing;
 use crate::fs::{owner, xattr};
 use crate::limits::{
-    CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, HASH_QUEUE_CHUNKS, SCAN_CACHE_BYTES, SCAN_FILES_AT_ONCE,
-    SEEN_OPENING_BYTES,
+    CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET, FILE_OPEN_COST_BYTES, HASH_QUEUE_CHUNKS, SCAN_CACHE_BYTES,
+    SCAN_FILES_AT_ONCE,
 };
 use crate::scan::stat_cache::StatCache;
 use crate::{EncodedManifest, digest_of, parallel};
@@ -356,7 +356,7 @@ pub fn pieces(bytes: &[u8]) -> Vec<&[u8]> {
     if bytes.len() <= CHUNK_BYTES_MAX {
         return if bytes.is_empty() { Vec::new() } else { vec![bytes] };
     }
-    let cuts = FastCDC::new(bytes, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, CHUNK_BYTES_MAX);
+    let cuts = FastCDC::new(bytes, CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET, CHUNK_BYTES_MAX);
     cuts.map(|cut| &bytes[cut.offset..cut.offset + cut.length]).collect()
 }
 
@@ -376,7 +376,7 @@ fn chunk_file(file: &mut File, size: u64, path: &Path, chunk_cache: &ChunkCache)
 
     // Read no more than the initial size, so that a growing log cannot prolong the scan.
     let bounded = file.take(size);
-    let chunker = StreamCDC::new(bounded, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, CHUNK_BYTES_MAX);
+    let chunker = StreamCDC::new(bounded, CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET, CHUNK_BYTES_MAX);
     let failed = |error| Error::io("read", path, std::io::Error::from(error));
 
     std::thread::scope(|scope| {
@@ -447,9 +447,9 @@ impl Scanned {
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`].
-    pub fn remember(&self, cache_path: &Path) -> Result<()> {
+    pub fn save_stat_cache(&self, cache_path: &Path) -> Result<()> {
         let cost = |entry: &usize| match self.stamps.get(*entry) {
-            Some(stamp) if *stamp != Stamp::default() => SEEN_OPENING_BYTES + stamp.size,
+            Some(stamp) if *stamp != Stamp::default() => FILE_OPEN_COST_BYTES + stamp.size,
             _ => 0,
         };
         let reread_cost: u64 = self.read.iter().map(cost).sum();
@@ -473,7 +473,7 @@ impl Scanned {
 
     /// Returns the manifest with its encoding, which is the blob that a version refers to.
     #[must_use]
-    pub fn spelled(&self) -> &Arc<EncodedManifest> {
+    pub fn encoded_manifest(&self) -> &Arc<EncodedManifest> {
         &self.manifest
     }
 

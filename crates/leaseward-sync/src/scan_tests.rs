@@ -110,11 +110,11 @@ mod timed {
         fs::write(dir.path().join("b"), "b").unwrap();
         // A recently changed file is not cached, because it could change again within the same clock tick.
         let young = scan_again(dir.path(), false, &cache_path).unwrap();
-        young.remember(&cache_path).unwrap();
+        young.save_stat_cache(&cache_path).unwrap();
         assert!(!cache_path.exists());
         for _ in 0..600 {
             let scanned = scan_again(dir.path(), false, &cache_path).unwrap();
-            scanned.remember(&cache_path).unwrap();
+            scanned.save_stat_cache(&cache_path).unwrap();
             if scanned.read_now().count() == 0 {
                 break;
             }

@@ -75,7 +75,7 @@ pub(crate) fn delta_seeds() -> Vec<Vec<u8>> {
     let empty = EncodedManifest::default();
     let read = |chunk: Chunk| scanned.read(chunk.digest);
     let make = |form, next| delta::encode(form, &empty, next, &read, 1 << 20).expect("it can be read");
-    let deltas_for = |form| [&empty, scanned.spelled()].map(|next| make(form, next).expect("it is small"));
+    let deltas_for = |form| [&empty, scanned.encoded_manifest()].map(|next| make(form, next).expect("it is small"));
     [delta::Form::Whole, delta::Form::Parts].map(deltas_for).concat()
 }
 

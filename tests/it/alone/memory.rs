@@ -18,7 +18,7 @@ use futures_util::future::join_all;
 use leaseward::client::Client;
 use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_state::command::Acquire;
-use leaseward_state::limits::LEDGER_MAX;
+use leaseward_state::limits::EVENT_HISTORY_MAX;
 use leaseward_state::{Command, LeaseName, Reply, Revision, SessionId};
 use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -330,4 +330,4 @@ impl NonReader {
     }
 }
 
-const _: () = assert!(LEASES >= 3 * LEDGER_MAX as u64, "who does not listen must miss something");
+const _: () = assert!(LEASES >= 3 * EVENT_HISTORY_MAX as u64, "who does not listen must miss something");

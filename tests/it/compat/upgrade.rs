@@ -72,7 +72,7 @@ async fn from_6acb461_no_server_restarts() {
     check(&lab, "m2");
 
     // The released shim outlives the deadline that its own agent set.
-    let mut session_status = lease.standing();
+    let mut session_status = lease.session_status();
     let renewals = session_status.borrow().renewals;
     tokio::time::timeout(WAIT_MAX, session_status.wait_for(|now| now.renewals > renewals + 4))
         .await

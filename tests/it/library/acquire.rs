@@ -128,7 +128,7 @@ mod timed {
         // Sooner than a long poll times out.
         let second =
             timeout(Duration::from_secs(7), waiting).await.expect("in time").expect("no panic").expect("granted");
-        second.standing().borrow().renewals
+        second.session_status().borrow().renewals
     }
 
     #[tokio::test]

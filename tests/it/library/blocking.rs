@@ -64,7 +64,7 @@ mod timed {
         let lease = node.lease("job").unwrap().acquire().await.unwrap();
         tokio::time::pause();
         lease.hold(tokio::time::sleep(HOUR)).await.unwrap();
-        let (mut status, renewals) = (lease.standing(), lease.standing().borrow().renewals);
+        let (mut status, renewals) = (lease.session_status(), lease.session_status().borrow().renewals);
         status.wait_for(|now| now.renewals > renewals + 1).await.unwrap();
         tokio::time::resume();
         lease.release().await.unwrap();

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_raft::limits::{BATCHES_IN_FLIGHT_MAX, SILENT_MAX, SNAPSHOT_PIECE_BYTES, SPEAK_EACH};
+use leaseward_raft::limits::{BATCHES_IN_FLIGHT_MAX, PEER_PING_INTERVAL, SILENT_MAX, SNAPSHOT_CHUNK_BYTES};
 use leaseward_raft::net::frame;
 use leaseward_raft::net::wire::{MemberChange, Purpose, Renewal, Renewed, RpcRequest, RpcResponse};
 use leaseward_raft::{Replica, Settings, Start, Timing};
@@ -96,7 +96,7 @@ async fn interrupted_snapshot_transfer_resumes() {
     })
     .await;
     let size = snapshot_bytes(&nodes, leader);
-    assert!(size > 6 * SNAPSHOT_PIECE_BYTES as u64, "{size} bytes are too few to interrupt");
+    assert!(size > 6 * SNAPSHOT_CHUNK_BYTES as u64, "{size} bytes are too few to interrupt");
 
     let relay = |nodes: &Nodes| nodes.relays[behind].bulk_request_bytes();
     let before = relay(&nodes);
@@ -114,7 +114,7 @@ async fn interrupted_snapshot_transfer_resumes() {
     let sent = relay(&nodes) - before;
     println!("a snapshot of {size} bytes, cut twice: {sent} bytes were sent");
     // Each cut may lose one chunk in flight, and another in the connection's buffers.
-    let max_bytes = size + 2 * SNAPSHOT_PIECE_BYTES as u64 + (64 << 10);
+    let max_bytes = size + 2 * SNAPSHOT_CHUNK_BYTES as u64 + (64 << 10);
     assert!(sent >= size && sent <= max_bytes, "{sent} bytes were sent for {size}");
     let state = nodes.node(behind).read().await.expect("readable").state;
     assert_eq!(state.servers().count(), servers);
@@ -127,7 +127,7 @@ async fn interrupted_snapshot_transfer_resumes() {
     eventually("it has everything from its own disk", async || nodes.node(behind).status().applied_index >= last).await;
     // Only pings were sent.
     let resent = relay(&nodes) - before - sent;
-    assert!(resent < SNAPSHOT_PIECE_BYTES as u64 / 4, "{resent} bytes were sent again");
+    assert!(resent < SNAPSHOT_CHUNK_BYTES as u64 / 4, "{resent} bytes were sent again");
 }
 
 /// Returns the size of a ping.
@@ -171,7 +171,7 @@ async fn one_cut_link_does_not_depose_the_leader() {
         assert!(matches!(committed.expect("committed").reply, Reply::Granted { .. }));
         let request_bytes = nodes.relays[third].request_bytes(nodes.source(isolated), Purpose::Control) - before;
         // It also sends pings.
-        let pings = 1 + began.elapsed().as_millis() / SPEAK_EACH.as_millis();
+        let pings = 1 + began.elapsed().as_millis() / PEER_PING_INTERVAL.as_millis();
         let request_bytes = request_bytes.saturating_sub(ping_bytes() * pings as u64);
         println!("{description}: {reads} reads, {request_bytes} bytes of requests to the third node");
         assert!(

@@ -14,7 +14,7 @@ use leaseward_core::internal::{
 };
 use leaseward_node::{Adopted, NodeEvent};
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{MachineView, Renewal, Renewed};
+use leaseward_raft::net::wire::{MachineView, Renewal, Renewed, SetOrder};
 use leaseward_raft::runtime::clock::{ClockKind, read};
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::internal::MachineCommand;
@@ -99,7 +99,7 @@ async fn run(host: Arc<Host>, config: Config, checker: Checker) {
     let agent = Agent { host, config, checker, client, machine, supervisor, reports, desired };
     loop {
         let keeper = agent.session(&mut adopted).await;
-        agent.checker.agent_renews(&agent.host, keeper.standing());
+        agent.checker.agent_renews(&agent.host, keeper.session_status());
         agent.serve(&keeper, &std::mem::take(&mut adopted), &mut events).await;
         agent.checker.session_over(agent.host.now(), agent.host.name());
     }
@@ -144,6 +144,17 @@ async fn want_sets(
         if *desired.borrow() != live && !is_ignored {
             desired.send_replace(live);
         }
+    }
+}
+
+/// Checks that the first voter to respond does not take a member back to an older version. The agent itself polls only a
+/// voter that has renewed its session, which would hide that.
+async fn check_first_view(client: Client, machine: MachineName, host: Arc<Host>, checker: Checker) {
+    let before = checker.live_versions(host.id());
+    let Ok(view) = client.view(&machine, Revision(0)).await else { return };
+    let is_older = |(set, order): (_, &SetOrder)| order.live.is_some_and(|live| before.get(set) > Some(&live.number));
+    if view.sets.iter().any(is_older) {
+        checker.violated(host.now(), &format!("{machine} is offered an older version than it has"));
     }
 }
 
@@ -233,13 +244,20 @@ impl Agent {
 
     fn start_workloads(&self, keeper: &Keeper, views: &watch::Receiver<MachineView>) -> JoinSet<()> {
         let mut helpers = JoinSet::new();
+        let (host, checker) = (Arc::clone(&self.host), self.checker.clone());
+        helpers.spawn(check_first_view(self.client.another(), self.machine.clone(), host, checker));
         helpers.spawn(want_sets(views.clone(), self.desired.clone(), self.config.mutant));
         let instances = Instances { host: Arc::clone(&self.host), checker: self.checker.clone() };
         if self.config.workloads.contains(&Workload::Store) {
             let hosts = StoreHosts::new(instances);
-            helpers.spawn(run_services(self.client.another(), self.machine.clone(), hosts, keeper.standing()));
+            helpers.spawn(run_services(self.client.another(), self.machine.clone(), hosts, keeper.session_status()));
         } else if self.config.workloads.contains(&Workload::Services) {
-            helpers.spawn(run_services(self.client.another(), self.machine.clone(), instances, keeper.standing()));
+            helpers.spawn(run_services(
+                self.client.another(),
+                self.machine.clone(),
+                instances,
+                keeper.session_status(),
+            ));
         }
         if self.config.workloads.contains(&Workload::Placement) {
             let (host, checker) = (Arc::clone(&self.host), self.checker.clone());

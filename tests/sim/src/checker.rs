@@ -217,6 +217,12 @@ impl Checker {
         }
     }
 
+    /// Returns the versions that are live on a member.
+    pub(crate) fn live_versions(&self, member: usize) -> BTreeMap<SetName, u64> {
+        let inner = self.lock();
+        inner.members.iter().filter(|((host, _), _)| *host == member).map(|((_, set), it)| (set.clone(), *it)).collect()
+    }
+
     /// Returns the session that a host's agent saved in this boot.
     #[must_use]
     pub fn saved_session(&self, host: usize, boot: u64) -> Option<u64> {

@@ -107,7 +107,7 @@ async fn take_leases(host: Arc<Host>, config: Config, checker: Checker) {
 async fn hold(host: &Arc<Host>, config: &Config, checker: &Checker, client: &Client, lease: Lease) {
     let lease = Arc::new(lease);
     let number = checker.acquired(host, &lease);
-    let status = lease.standing();
+    let status = lease.session_status();
     let is_releasing = Arc::new(AtomicBool::new(false));
     tokio::spawn(watch_session(Arc::clone(host), checker.clone(), status, Arc::clone(&is_releasing)));
     let until = Instant::now() + between(config.holds.0, config.holds.1);
@@ -122,8 +122,8 @@ async fn hold(host: &Arc<Host>, config: &Config, checker: &Checker, client: &Cli
         async move {
             lost.cancelled().await;
             let keeper = Keeper::start(client, session, ttl, began);
-            checker.resumed(number, keeper.standing());
-            watch_session(host, checker, keeper.standing(), is_releasing).await;
+            checker.resumed(number, keeper.session_status());
+            watch_session(host, checker, keeper.session_status(), is_releasing).await;
         }
     });
     while Instant::now() < until && !checker.is_stopped() {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use leaseward::{FencingToken, ServerName};
 use leaseward_core::internal::Supervise;
 use leaseward_node::internal::HeldMounts;
-use leaseward_node::limits::STUCK_PATIENCE;
+use leaseward_node::limits::STUCK_TIMEOUT;
 use leaseward_node::supervisor::{Phase, ServerReport};
 use leaseward_node::{Adopted, BootInstant, Error, NodeEvent, StartOrder, StopMode};
 use leaseward_raft::runtime::clock::{ClockKind, read};
@@ -229,7 +229,7 @@ impl Supervise for Supervisor {
             // If the entry has another token, its mounts were passed on.
             let entry = self.entries().get(server).filter(|entry| is_own(entry) && entry.phase != Phase::Over).cloned();
             let Some(entry) = entry else { return Ok(self.certificate(token)) };
-            if mode == StopMode::Force && entry.stuck_since.is_some_and(|at| at.max(began).elapsed() > STUCK_PATIENCE) {
+            if mode == StopMode::Force && entry.stuck_since.is_some_and(|at| at.max(began).elapsed() > STUCK_TIMEOUT) {
                 return Err(Error::Remains { server: server.to_string(), token, why: "busy".into() });
             }
             timeout(POLL, changes.changed()).await.ok();

@@ -123,7 +123,7 @@ async fn run(
     };
     replicas.lock().expect("no holder of this lock panics").insert(host.id(), replica.clone());
     replica.ready().await;
-    let Some(leadership) = replica.reign() else { return };
+    let Some(leadership) = replica.leadership() else { return };
     tasks(&host, &replica);
     let mut published = replica.published();
     let (publish, states) = watch::channel(Arc::clone(&published.borrow_and_update().state));

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use leaseward_raft::limits::{QUIET_BEFORE_ASKING, SILENT_AFTER};
+use leaseward_raft::limits::{PING_AFTER_IDLE, SILENT_AFTER};
 use leaseward_state::Code;
 use reqwest::Method;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -114,7 +114,7 @@ impl Api {
                             Outcome::Leaderless(bytes) => {
                                 local.get_or_insert(bytes);
                                 // Dead nodes must not delay the status of a cluster that is down by the whole timeout.
-                                let others_timeout = (QUIET_BEFORE_ASKING + SILENT_AFTER) * count as u32;
+                                let others_timeout = (PING_AFTER_IDLE + SILENT_AFTER) * count as u32;
                                 local_after = local_after.min(Instant::now() + others_timeout);
                                 last
                             }
@@ -295,13 +295,13 @@ fn outcome_unknown(path: &str, message: impl Into<String>) -> Diagnostic {
 /// Returns how long a node may be silent before the next one is tried, with `others` still to try.
 pub(super) fn silence_timeout(left: Duration, others: usize) -> Duration {
     let node_count = u32::try_from(others).unwrap_or(u32::MAX).saturating_add(1);
-    (QUIET_BEFORE_ASKING + SILENT_AFTER).min(left / node_count)
+    (PING_AFTER_IDLE + SILENT_AFTER).min(left / node_count)
 }
 
 /// Completes once a node with a pending request has failed its liveness probe for `time_limit`. While it passes the
 /// probe, it may take any time to respond. With `seeks_leader`, it must also not be cut off.
 pub(super) async fn until_silent(http: &Link, host: &str, time_limit: Duration, seeks_leader: bool) {
-    let probe_interval = QUIET_BEFORE_ASKING.min(time_limit / 3);
+    let probe_interval = PING_AFTER_IDLE.min(time_limit / 3);
     loop {
         tokio::time::sleep(probe_interval).await;
         if !matches!(timeout(time_limit - probe_interval, http.probe(host)).await, Ok(Some(probe)) if !(seeks_leader && is_cut_off(&probe)))
@@ -315,7 +315,7 @@ pub(super) async fn until_silent(http: &Link, host: &str, time_limit: Duration, 
 async fn until_probes_fail(http: &Link, host: &str, time_limit: Duration) {
     let probe_succeeds = || async {
         loop {
-            tokio::time::sleep(QUIET_BEFORE_ASKING.min(time_limit / 3)).await;
+            tokio::time::sleep(PING_AFTER_IDLE.min(time_limit / 3)).await;
             if http.probe(host).await.is_some() {
                 break;
             }
@@ -498,7 +498,7 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_outcome_survives_another_nodes_refusal() {
-        let silence_limit = QUIET_BEFORE_ASKING + SILENT_AFTER;
+        let silence_limit = PING_AFTER_IDLE + SILENT_AFTER;
         let outcome_unknown_node = refusing_after("LW0502", silence_limit * 3 / 2, false).await;
         let stale = refusing_after("LW0505", silence_limit, true).await;
         let done =
@@ -695,7 +695,7 @@ mod tests {
 
         #[tokio::test]
         async fn live_node_is_awaited_without_trying_others() {
-            let (slow, slow_keys) = alive(QUIET_BEFORE_ASKING + SILENT_AFTER * 2).await;
+            let (slow, slow_keys) = alive(PING_AFTER_IDLE + SILENT_AFTER * 2).await;
             let (other, other_keys) = alive(Duration::ZERO).await;
             let api = client(&[&slow, &other]);
             let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("a response");

@@ -87,7 +87,7 @@ pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u
     let (inputs, limit) = (&doctor.inputs, global.timeout);
     let mut workload = Workload::read(&inputs.file, &inputs.policy)?;
     let (data, watchdog) = (data(&doctor), doctor.watchdog.clone());
-    let findings = spawn_blocking(move || checkup::look(&data, watchdog.as_deref())).await;
+    let findings = spawn_blocking(move || checkup::inspect(&data, watchdog.as_deref())).await;
     let mut items = findings.map_err(|error| broken(error.to_string()))?;
     items.extend(settings_finding);
 

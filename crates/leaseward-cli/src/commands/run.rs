@@ -259,7 +259,7 @@ async fn guard(
     budget: Duration,
     signals: &mut Signals,
 ) -> Outcome {
-    let mut session_status = lease.standing();
+    let mut session_status = lease.session_status();
     let ended = guarded.wait();
     tokio::pin!(ended);
     let mut not_extended = false;

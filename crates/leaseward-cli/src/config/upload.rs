@@ -207,7 +207,7 @@ impl PreparedPublish {
     /// Splits the missing blobs into batches in path order, small enough to keep every compression thread busy. Returns
     /// the batches and their uncompressed size.
     fn batches(&self, mut missing: DigestSet) -> (Vec<Vec<Digest>>, usize) {
-        let manifest = self.scanned.spelled();
+        let manifest = self.scanned.encoded_manifest();
         let files = manifest.chunks();
         let manifest_chunk = Chunk { digest: manifest.name(), size: size(&self.scanned, manifest.name()) };
         let total_bytes: usize =
@@ -235,14 +235,14 @@ impl PreparedPublish {
     pub(crate) async fn save_scan_cache(&self) {
         let Some(scan_cache) = self.scan_cache.clone() else { return };
         let scanned = Arc::clone(&self.scanned);
-        if let Err(error) = blocking(move || scanned.remember(&scan_cache)).await {
+        if let Err(error) = blocking(move || scanned.save_stat_cache(&scan_cache)).await {
             tracing::debug!(?error, "cannot save the scan cache");
         }
     }
 
     /// Returns the manifest's digest.
     pub(crate) fn manifest(&self) -> Digest {
-        self.scanned.spelled().name()
+        self.scanned.encoded_manifest().name()
     }
 
     /// Uploads the content that the committing node lacks, after the node that first received it failed.
@@ -308,13 +308,13 @@ async fn send(
 
 /// Returns the uncompressed bytes of a chunk or of the manifest.
 fn blob(scanned: &Scanned, digest: Digest) -> leaseward_sync::Result<Cow<'_, [u8]>> {
-    let manifest = scanned.spelled();
+    let manifest = scanned.encoded_manifest();
     if digest == manifest.name() { Ok(manifest.text().into()) } else { scanned.read(digest).map(Cow::Owned) }
 }
 
 /// Returns the length of the result of [`blob`].
 fn size(scanned: &Scanned, digest: Digest) -> u32 {
-    let manifest = scanned.spelled();
+    let manifest = scanned.encoded_manifest();
     match digest == manifest.name() {
         true => u32::try_from(manifest.text().len()).unwrap_or(u32::MAX),
         false => scanned.size_of(digest).unwrap_or_default(),

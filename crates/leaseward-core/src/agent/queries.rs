@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use leaseward_node::internal::{inspect_setup, inspect_unit};
 use leaseward_os::internal::{TaskSet, spawn_blocking};
-use leaseward_raft::limits::{ASKED_ABOUT_WITHIN, PRINTED_BYTES_MAX};
+use leaseward_raft::limits::{AGENT_QUERY_POLL, SERVER_LOG_BYTES_MAX};
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
 use leaseward_raft::runtime::random;
@@ -42,8 +42,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 pub(super) async fn next(client: &Client, machine: &MachineName) -> (AgentQuery, Connection) {
     loop {
         // On the shared connection renewals detect a lost node, and a busy one must not get more connections.
-        let grace = if client.owner().is_some() { ASKED_ABOUT_WITHIN } else { RESPONSE_GRACE };
-        match client.poll_query(machine, ASKED_ABOUT_WITHIN + grace).await {
+        let grace = if client.owner().is_some() { AGENT_QUERY_POLL } else { RESPONSE_GRACE };
+        match client.poll_query(machine, AGENT_QUERY_POLL + grace).await {
             Ok(Some(query)) => return query,
             Ok(None) => {}
             Err(error) => {
@@ -159,7 +159,7 @@ impl QueryHandler {
 
         match scanned {
             Ok(scanned) => {
-                let text = scanned.spelled().text().to_vec();
+                let text = scanned.encoded_manifest().text().to_vec();
                 self.scanned.insert(set, scanned);
                 AgentQueryResult::Tree(text.into())
             }
@@ -222,7 +222,7 @@ fn inspect(kind: &AgentQueryKind) -> AgentQueryResult {
 fn server_logs(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult {
     let lines = usize::try_from(lines).unwrap_or(usize::MAX);
     match leaseward_node::logs(log_dir, server, lines) {
-        Ok(lines) => AgentQueryResult::Lines(tail(lines, PRINTED_BYTES_MAX)),
+        Ok(lines) => AgentQueryResult::Lines(tail(lines, SERVER_LOG_BYTES_MAX)),
         Err(leaseward_node::Error::NotHere { .. }) => AgentQueryResult::NotHere,
         Err(error) => failed(error.code(), error.to_string()),
     }

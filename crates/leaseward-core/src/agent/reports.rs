@@ -20,7 +20,7 @@ use crate::limits::{REPORT_RESEND_AFTER, REPORTS_WAITING_MAX};
 /// Sends each report until it gets a response. Server reports and other reports use separate queues, each in order. A
 /// server report can free a lease, so it must not wait behind a config report, and an overloaded leader gives it
 /// priority.
-pub async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
+pub async fn send_reports(client: Client, mut queue: mpsc::Receiver<Command>) {
     let (others, mut waiting) = mpsc::channel(REPORTS_WAITING_MAX);
     let mut other_sender = ReportSender::new(client.sharing());
     let other_reports = async {

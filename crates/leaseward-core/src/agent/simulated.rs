@@ -38,7 +38,7 @@ impl Polls {
             client.sharing(),
             machine.clone(),
             keeper.ttl(),
-            keeper.standing(),
+            keeper.session_status(),
             publish,
             |_, _| (),
         ));

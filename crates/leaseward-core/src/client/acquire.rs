@@ -313,7 +313,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 
 /// Waits for a status that meets `condition`. Returns `None` if the session ends first.
 async fn status(keeper: &Keeper, condition: impl Fn(&SessionStatus) -> bool) -> Option<SessionStatus> {
-    let now = keeper.standing().wait_for(|now| now.over || condition(now)).await.ok()?.clone();
+    let now = keeper.session_status().wait_for(|now| now.over || condition(now)).await.ok()?.clone();
     (!now.over).then_some(now)
 }
 

@@ -92,7 +92,7 @@ impl Client {
         let request = RpcRequest::Propose(Request { key: None, named: false, command });
         match negotiator.request(self, &request, WRITE_WITHIN).await? {
             RpcResponse::Proposed(outcome) => match Result::<Committed, NotCommitted>::from(outcome) {
-                Ok(committed) => super::refused_or(committed).map(drop),
+                Ok(committed) => super::retry::refused_or(committed).map(drop),
                 Err(error) => {
                     self.rotate(self.turn()).await;
                     Err(error.into())

@@ -21,7 +21,7 @@ use super::Client;
 use super::lockout::{is_lockout, lockout_repair};
 use super::negotiate::unexpected;
 use crate::error::{Error, Result};
-use crate::limits::{CHECK_IN_EACH, ENROL_WITHIN};
+use crate::limits::{CHECK_IN_INTERVAL, ENROL_WITHIN};
 
 /// A failing check-in is logged once it has failed this many times in a row.
 const FAILURES_BEFORE_LOGGING: u32 = 3;
@@ -142,7 +142,7 @@ pub async fn keep_current(client: Client, tls: Tls) {
             shared_key.take_if(|key| *key != credentials.certificate.subject.key);
             let may_share = shared_key.is_some() && tls.mode() > Some(TlsMode::Prefer) && failures == 0;
             let client = if may_share { &sharing } else { &client };
-            match client.ask(&request, CHECK_IN_EACH).await? {
+            match client.ask(&request, CHECK_IN_INTERVAL).await? {
                 RpcResponse::Issued(issued) => save(&tls, *issued).await,
                 other => Err(unexpected(&other)),
             }
@@ -169,7 +169,7 @@ pub async fn keep_current(client: Client, tls: Tls) {
         }
 
         // A rotation waits for the report of a change.
-        sleep(if matches!(result, Ok(true)) { CHECK_IN_EACH / 20 } else { CHECK_IN_EACH }).await;
+        sleep(if matches!(result, Ok(true)) { CHECK_IN_INTERVAL / 20 } else { CHECK_IN_INTERVAL }).await;
     }
 }
 

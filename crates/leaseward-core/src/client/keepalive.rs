@@ -187,7 +187,7 @@ impl Keeper {
 
     /// Subscribes to the session's status. Local expiry sends no update: check [`SessionStatus::remaining`].
     #[must_use]
-    pub fn standing(&self) -> watch::Receiver<SessionStatus> {
+    pub fn session_status(&self) -> watch::Receiver<SessionStatus> {
         self.status.clone()
     }
 

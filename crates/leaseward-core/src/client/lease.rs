@@ -115,7 +115,7 @@ impl Lease {
 
     /// Subscribes to the session's status, for example to pass the deadline to another process.
     #[must_use]
-    pub fn standing(&self) -> watch::Receiver<SessionStatus> {
+    pub fn session_status(&self) -> watch::Receiver<SessionStatus> {
         self.inner.tenure.subscribe()
     }
 

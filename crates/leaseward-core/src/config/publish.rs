@@ -195,12 +195,12 @@ impl PublishRequest {
             self.warn_if_exposed(from, scanned.manifest(), &head).await?;
         }
 
-        let manifest = scanned.spelled().name();
+        let manifest = scanned.encoded_manifest().name();
         let parent = self.if_version.or(origin.as_ref().map(|origin| match head.version {
             Some(newest) if newest.manifest != manifest => origin.version,
             newest => newest.map_or(0, |newest| newest.number),
         }));
-        let blobs = BTreeMap::from([(manifest, scanned.spelled().text().to_vec())]);
+        let blobs = BTreeMap::from([(manifest, scanned.encoded_manifest().text().to_vec())]);
         let version = self.commit(&head, Upload { manifest, blobs, scanned: Some(scanned) }, parent).await?;
         if let Some(Err(error)) = origin.map(|origin| Origin { version, ..origin }.record_for_copy(from, None)) {
             tracing::debug!(set = %self.set, %error, "cannot record the published version for its directory");

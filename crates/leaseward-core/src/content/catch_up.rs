@@ -28,7 +28,7 @@ use super::gc_pins::GcPins;
 use super::lost::VersionKey;
 use super::ready::apply_delta;
 use crate::error::Result;
-use crate::limits::{COLLECT_EACH, DELTA_WITHIN, MAKE_AFTER, MAKE_AFTER_MEMBERS, SETTLE_AFTER};
+use crate::limits::{COLLECT_INTERVAL, DELTA_APPLY_DELAY, DELTA_APPLY_DELAY_MAX, DELTA_WITHIN, SETTLE_AFTER};
 
 /// The pause after content could not be completed or synced.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ impl QuorumContent {
                 sleep(FAILURE_PAUSE).await;
                 self.pins.rotate(self.retention, Instant::now());
                 if collect_at <= Instant::now() {
-                    collect_at = Instant::now() + COLLECT_EACH.min(self.retention / 2);
+                    collect_at = Instant::now() + COLLECT_INTERVAL.min(self.retention / 2);
                     // On a full disk, collecting unreferenced blobs may free enough space.
                     self.collect_and_log().await;
                 }
@@ -102,7 +102,7 @@ impl QuorumContent {
 
             self.pins.rotate(self.retention, Instant::now());
             if sync_at.is_none() && collect_at <= Instant::now() {
-                collect_at = Instant::now() + COLLECT_EACH.min(self.retention / 2);
+                collect_at = Instant::now() + COLLECT_INTERVAL.min(self.retention / 2);
                 self.collect_and_log().await;
             }
         }
@@ -124,8 +124,8 @@ impl QuorumContent {
 
     /// Waits briefly while every new version can be built from local content. A request for a blob ends the wait.
     async fn wait_for_members(&self, objects: &mut Subscription, seen: &VersionKeys) {
-        let mut until = Instant::now() + MAKE_AFTER;
-        let latest = until + MAKE_AFTER_MEMBERS;
+        let mut until = Instant::now() + DELTA_APPLY_DELAY;
+        let latest = until + DELTA_APPLY_DELAY_MAX;
         while can_wait(&objects.state(), seen) {
             tokio::select! {
                 changed = objects.changed() => if !changed { return },
@@ -134,7 +134,7 @@ impl QuorumContent {
                     if until >= latest || !members_are_busy(&objects.state(), seen) {
                         return;
                     }
-                    until = latest.min(until + MAKE_AFTER / 2);
+                    until = latest.min(until + DELTA_APPLY_DELAY / 2);
                 }
             }
         }
@@ -428,7 +428,7 @@ mod deferred_build_tests;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::PROMISED_FOR;
+    use crate::limits::BLOB_PIN_DURATION;
 
     /// Publishes one file into a store. Returns the digests of the manifest and of its only chunk.
     pub(super) fn put(store: &BlobStore, text: &str) -> [Digest; 2] {
@@ -448,7 +448,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sweep_keeps_only_referenced_and_pinned_blobs() {
         let temp = tempfile::tempdir().unwrap();
-        let (store, pins, hour) = (BlobStore::open(temp.path()).unwrap(), GcPins::default(), PROMISED_FOR);
+        let (store, pins, hour) = (BlobStore::open(temp.path()).unwrap(), GcPins::default(), BLOB_PIN_DURATION);
         let (retained, dropped, pinned) = (put(&store, "kept"), put(&store, "dropped"), put(&store, "pinned"));
         let referenced = BTreeSet::from([retained[0]]);
         pins.rotate(hour, Instant::now());

@@ -171,7 +171,7 @@ fn put_random_tree(store: &BlobStore, seed: u32) -> Vec<Digest> {
 /// As [`put_random_tree`], for any directory.
 fn put_tree(store: &BlobStore, dir: &Path) -> Vec<Digest> {
     let scanned = leaseward_sync::scan(dir).unwrap();
-    let mut blobs = vec![(scanned.spelled().name(), scanned.spelled().text().to_vec())];
+    let mut blobs = vec![(scanned.encoded_manifest().name(), scanned.encoded_manifest().text().to_vec())];
     blobs.extend(scanned.digests().map(|digest| (digest, scanned.read(digest).unwrap())));
     store.put_many(&blobs).unwrap();
     blobs.into_iter().map(|(digest, _)| digest).collect()
@@ -336,7 +336,7 @@ mod timed {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn small_delta_with_large_output_is_applied_by_a_quorum_before_its_commit() {
-        let files = crate::limits::MADE_LATER_BYTES_MAX as usize / 2 / FILE_BYTES + 1;
+        let files = crate::limits::INLINE_DELTA_BYTES_MAX as usize / 2 / FILE_BYTES + 1;
         assert_sent_out_of_band(files, 0).await;
     }
 

@@ -269,7 +269,7 @@ mod timed {
         let unknown = Digest([9; 32]);
         let began = tokio::time::Instant::now();
         assert_eq!(world.content().get(unknown).await.unwrap_err().code(), "LW0801");
-        assert!(began.elapsed() < crate::limits::MADE_WITHIN, "nothing was waited for");
+        assert!(began.elapsed() < crate::limits::DELTA_APPLY_TIMEOUT, "nothing was waited for");
         world.stop().await;
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::QuorumContent;
 use crate::error::Result;
-use crate::limits::{ATTEMPT, HELD_LOOK_EACH, HELD_WITHIN};
+use crate::limits::{ATTEMPT, HELD_POLL_INTERVAL, HELD_WITHIN};
 
 /// The last known revision up to which a quorum of these voters durably holds all content.
 #[derive(Debug, Default)]
@@ -86,7 +86,7 @@ impl QuorumContent {
             }
             // Make this voter apply its pending deltas without further delay.
             self.demand.notify_one();
-            sleep(HELD_LOOK_EACH).await;
+            sleep(HELD_POLL_INTERVAL).await;
         }
     }
 

@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use leaseward_state::config::Digest;
 use tokio::time::Instant;
 
-use crate::limits::{FULL_FOR, ROOM_MORE_BYTES};
+use crate::limits::{FREE_SPACE_GROWTH_BYTES, FULL_FOR};
 
 /// By manifest: when the version did not fit, and the free bytes at that time.
 #[derive(Default)]
@@ -23,7 +23,7 @@ impl DiskFullBackoff {
 
     /// Returns the free bytes at which a retry is worthwhile, if an attempt has recently failed.
     pub(super) fn retry_threshold(&self, manifest: Digest) -> Option<u64> {
-        self.recent_failures().get(&manifest).map(|(_, free_bytes)| free_bytes + ROOM_MORE_BYTES)
+        self.recent_failures().get(&manifest).map(|(_, free_bytes)| free_bytes + FREE_SPACE_GROWTH_BYTES)
     }
 
     fn recent_failures(&self) -> MutexGuard<'_, BTreeMap<Digest, (Instant, u64)>> {

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - This only saves bandwidth. The store alone determines which blobs are present.
-//! - A waiter gives up when the sender is idle for [`GIVER_QUIET_MAX`], or no awaited blob arrives for
+//! - A waiter gives up when the sender is idle for [`SENDER_IDLE_TIMEOUT`], or no awaited blob arrives for
 //!   [`ARRIVAL_STALLED_MAX`].
 //!
 //! Concurrent pushes of the same blobs from two voters are not deduplicated.
@@ -28,7 +28,8 @@ use tokio::time::{Instant, sleep};
 use super::threads::spawn_blocking;
 use crate::fetch::LocalVoter;
 use crate::limits::{
-    ARRIVAL_LOOK_EACH, ARRIVAL_STALLED_MAX, GIVER_BYTES_MIN, GIVER_QUIET_MAX, GIVER_WAITS_MAX, VOTER_ASKS_WITHIN,
+    ARRIVAL_POLL_INTERVAL, ARRIVAL_STALLED_MAX, PUSH_WAIT_MAX, SENDER_BYTES_MIN, SENDER_IDLE_TIMEOUT,
+    VOTER_REQUEST_TIMEOUT,
 };
 
 /// A voter's blob store and its incoming transfers, from [`crate::QuorumContent::arrivals`]. Clones share state.
@@ -68,11 +69,11 @@ struct IncomingPush {
 impl IncomingPush {
     fn is_active(&mut self) -> bool {
         let (_, bytes_before) = self.last_active;
-        if self.active_requests > 0 || self.received.bytes() - bytes_before >= GIVER_BYTES_MIN {
+        if self.active_requests > 0 || self.received.bytes() - bytes_before >= SENDER_BYTES_MIN {
             self.last_active = (Instant::now(), self.received.bytes());
         }
         let (active_at, _) = self.last_active;
-        active_at.elapsed() < GIVER_QUIET_MAX
+        active_at.elapsed() < SENDER_IDLE_TIMEOUT
     }
 }
 
@@ -97,10 +98,10 @@ impl PushGuard<'_> {
     /// Records that the sender will push these blobs. Waits briefly for any that were already requested elsewhere.
     pub(super) async fn expect(&self, digests: &[Digest]) {
         self.update(|push| push.digests.extend(digests));
-        let until = Instant::now() + GIVER_WAITS_MAX;
+        let until = Instant::now() + PUSH_WAIT_MAX;
         let is_requested = || self.arrivals.transfers().requested.iter().any(|requested| has_any(requested, digests));
         while self.node.is_some() && Instant::now() < until && is_requested() {
-            sleep(ARRIVAL_LOOK_EACH).await;
+            sleep(ARRIVAL_POLL_INTERVAL).await;
         }
     }
 
@@ -205,7 +206,7 @@ impl Arrivals {
                 return self.lacking(left).await;
             }
 
-            sleep(ARRIVAL_LOOK_EACH).await;
+            sleep(ARRIVAL_POLL_INTERVAL).await;
             let still_missing = self.lacking(left.clone()).await;
             if still_missing.len() < left.len() {
                 let missing: DigestSet = still_missing.iter().copied().collect();
@@ -248,7 +249,7 @@ impl LocalVoter for Arrivals {
 
     fn watch<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
         Box::pin(async move {
-            self.wait(digests, |left| self.is_receiving(left), VOTER_ASKS_WITHIN, on_arrival).await;
+            self.wait(digests, |left| self.is_receiving(left), VOTER_REQUEST_TIMEOUT, on_arrival).await;
         })
     }
 }
@@ -294,7 +295,7 @@ mod tests {
         let mut requested = vec![a, b];
         arrivals.request_unless_pushed(&mut requested).await;
         assert_eq!(requested, [b]);
-        assert_eq!(seconds(arrivals.wait_for_pushes(vec![a])).await, GIVER_QUIET_MAX.as_secs());
+        assert_eq!(seconds(arrivals.wait_for_pushes(vec![a])).await, SENDER_IDLE_TIMEOUT.as_secs());
         busy.expect(&[a, b]).await;
         assert_eq!(seconds(arrivals.wait_for_pushes(vec![a])).await, ARRIVAL_STALLED_MAX.as_secs());
         assert!(!arrivals.is_receiving(&[a, b]), "a stalled push is not awaited again");
@@ -309,7 +310,7 @@ mod tests {
         let (_temp, arrivals, [a, b]) = arrivals();
         let (planned, _requested) = (arrivals.claim_planned(&[a, b]), arrivals.claim_requested(&[a]));
         assert_eq!(seconds(begin_push(&arrivals, 1).expect(&[b])).await, 0);
-        assert_eq!(seconds(begin_push(&arrivals, 1).expect(&[a])).await, GIVER_WAITS_MAX.as_secs());
+        assert_eq!(seconds(begin_push(&arrivals, 1).expect(&[a])).await, PUSH_WAIT_MAX.as_secs());
         assert_eq!(seconds(arrivals.watch(vec![a], &|_| ())).await, ARRIVAL_STALLED_MAX.as_secs());
         drop(planned);
         assert_eq!(seconds(arrivals.watch(vec![a], &|_| ())).await, 0, "the blob is not in transit");

@@ -20,7 +20,7 @@ use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
 use leaseward_sync::format::delta::Delta;
-use leaseward_sync::limits::FRAMES_ASKED_MAX;
+use leaseward_sync::limits::FRAMES_PER_REQUEST_MAX;
 use leaseward_sync::{BlobStore, DigestSet};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -28,7 +28,7 @@ use tracing::debug;
 
 use super::{PEER_TIMEOUT, QuorumContent, missing_everywhere, read_frames};
 use crate::error::{Error, Result};
-use crate::limits::{MADE_LATER_BYTES_MAX, PROVEN_BYTES, QUORUM_WITHOUT_SLOW_WITHIN, SHARED_BYTES_MAX};
+use crate::limits::{INLINE_DELTA_BYTES_MAX, PROVEN_BYTES, QUORUM_WITHOUT_SLOW_WITHIN, SHARED_BYTES_MAX};
 
 /// The allowance of a round trip of 5 ms. A node that is further away is at another site.
 const LAN_ALLOWANCE_MAX: Duration = Duration::from_millis(20);
@@ -51,7 +51,7 @@ impl Change {
         let bytes = self.delta.as_slice();
         // Renewals wait behind an entry, and the link to another site may be slow. A bulk transfer yields to them.
         let bytes_max = if allowance > LAN_ALLOWANCE_MAX { SHARED_BYTES_MAX } else { DELTA_BYTES_MAX };
-        let is_small = bytes.len() <= bytes_max && self.plain_bytes <= MADE_LATER_BYTES_MAX;
+        let is_small = bytes.len() <= bytes_max && self.plain_bytes <= INLINE_DELTA_BYTES_MAX;
         is_small && Delta::open(bytes).is_ok_and(|delta| delta.is_complete())
     }
 
@@ -222,7 +222,7 @@ impl QuorumContent {
         let (all_left, mut bytes) = (*left, 0);
         let mut sending = TaskSet::new();
         while !left.is_empty() && bytes < PROVEN_BYTES {
-            let batch = left[..left.len().min(FRAMES_ASKED_MAX)].to_vec();
+            let batch = left[..left.len().min(FRAMES_PER_REQUEST_MAX)].to_vec();
             let (frames, missing) = self.with_store(move |store| Ok(read_frames(store, &batch))).await?;
             if let Some(first) = missing.first() {
                 return Err(missing_everywhere(&missing, all_left.len(), *first));
@@ -250,7 +250,7 @@ impl QuorumContent {
     /// Returns which of these blobs a voter does not hold durably.
     pub(super) async fn missing_at(&self, id: NodeId, digests: &[Digest]) -> Result<Vec<Digest>> {
         let mut missing = Vec::new();
-        for batch in digests.chunks(FRAMES_ASKED_MAX) {
+        for batch in digests.chunks(FRAMES_PER_REQUEST_MAX) {
             match self.replica.ask(id, Purpose::Bulk, &RpcRequest::MissingBlobs(batch.to_vec()), PEER_TIMEOUT).await? {
                 RpcResponse::Missing(mut more) => missing.append(&mut more),
                 other => return Err(refused(other)),

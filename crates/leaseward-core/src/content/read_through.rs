@@ -10,7 +10,7 @@ use leaseward_state::config::{Digest, Manifest};
 use leaseward_sync::DigestSet;
 use leaseward_sync::format::frame;
 use leaseward_sync::format::manifest;
-use leaseward_sync::limits::FRAMES_ASKED_MAX;
+use leaseward_sync::limits::FRAMES_PER_REQUEST_MAX;
 
 use super::{QuorumContent, failed, missing_everywhere};
 use crate::error::Result;
@@ -22,7 +22,7 @@ impl QuorumContent {
     /// [`crate::Error::Failed`] with `LW0801` if no node supplies any.
     pub(crate) async fn frames_from_peers(&self, digests: &[Digest]) -> Result<Frames> {
         let Some(first) = digests.first() else { return Ok(Frames::new()) };
-        let requested = &digests[..digests.len().min(FRAMES_ASKED_MAX)];
+        let requested = &digests[..digests.len().min(FRAMES_PER_REQUEST_MAX)];
         if let Some(frames) = self.shared_frames(&mut &*requested).await {
             return Ok(frames);
         }

@@ -22,7 +22,7 @@ use tracing::{debug, warn};
 use super::quorum::Change;
 use super::{QuorumContent, missing_everywhere};
 use crate::error::Result;
-use crate::limits::MADE_PACK_BYTES;
+use crate::limits::DELTA_PACK_BYTES;
 
 /// A config version that is safe to commit, from [`QuorumContent::ready`].
 #[derive(Debug, Clone)]
@@ -197,7 +197,7 @@ pub(crate) fn apply_delta(store: &BlobStore, bytes: &[u8], next: Digest) -> leas
         blobs += chunks.len();
         bytes += chunks.iter().map(|(_, plain)| plain.len()).sum::<usize>();
         waiting.extend(chunks);
-        if bytes >= MADE_PACK_BYTES {
+        if bytes >= DELTA_PACK_BYTES {
             bytes = 0;
             put(std::mem::take(&mut waiting))?;
         }

@@ -14,7 +14,7 @@ use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use tokio::time::Instant;
 
 use super::{PEER_TIMEOUT, QuorumContent};
-use crate::limits::FLOWING_WITHIN;
+use crate::limits::PROGRESSING_TIMEOUT;
 
 /// Counts the timeouts since the last large, fast response. Each one doubles the timeout.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl FetchTimeout {
         request: impl FnOnce(Duration) -> F,
     ) -> F::Output {
         let (began, factor) = (Instant::now(), 2u32.saturating_pow(self.0.load(Ordering::Relaxed)));
-        let response = request(PEER_TIMEOUT.saturating_mul(factor).min(FLOWING_WITHIN)).await;
+        let response = request(PEER_TIMEOUT.saturating_mul(factor).min(PROGRESSING_TIMEOUT)).await;
         match &response {
             Err(CallError::Timeout) => drop(self.0.fetch_add(1, Ordering::Relaxed)),
             Ok(RpcResponse::Frames { frames, .. }) if is_large(frames) && began.elapsed() < PEER_TIMEOUT / 4 => {

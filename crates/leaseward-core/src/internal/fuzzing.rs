@@ -1,6 +1,6 @@
 //! Entry points for the fuzz targets. Each returns whether a parser accepted the input, and panics only on a bug.
 
-use crate::limits::NOISE_BYTES_MAX;
+use crate::limits::LOGIN_OUTPUT_BYTES_MAX;
 use crate::machine::readiness::{parse_http_probe, sessions};
 use crate::remote::control::request::{ResponseParser, state};
 use crate::remote::frame::{Decoder, Frame, ProtocolError};
@@ -32,7 +32,7 @@ fn decode(bytes: &[u8], read_size: usize) -> Result<Vec<Frame>, ProtocolError> {
 
 /// Searches a login banner for the start of a tunnel.
 pub fn tunnel_banner(bytes: &[u8]) -> bool {
-    let bytes = &bytes[..bytes.len().min(NOISE_BYTES_MAX)];
+    let bytes = &bytes[..bytes.len().min(LOGIN_OUTPUT_BYTES_MAX)];
     let mut scanner = Scanner::new(STREAM);
     let is_found = bytes.chunks(7).any(|chunk| matches!(scanner.feed(chunk), Ok(Some(_))));
     assert_eq!(is_found, bytes.windows(STREAM.len()).any(|window| window == STREAM));

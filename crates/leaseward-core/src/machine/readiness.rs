@@ -34,7 +34,7 @@ use self::agent_check::AgentCheck;
 use self::checkers::{Checker, Checkers};
 use self::sessions::sessions;
 use crate::client::Client;
-use crate::limits::{CHECKS_AT_ONCE, DRAINED_WITHIN, SESSIONS_LOOK_EACH};
+use crate::limits::{CHECKS_AT_ONCE, CONNECTIONS_POLL_INTERVAL, DRAINED_WITHIN};
 
 /// A connection that sends nothing for this long is answered as an agent check.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
@@ -330,7 +330,7 @@ impl Readiness {
         info!("waiting for load balancers and client connections to drain before stopping servers");
         let left = async {
             while !self.now().checkers.have_all_stopped() {
-                sleep(SESSIONS_LOOK_EACH).await;
+                sleep(CONNECTIONS_POLL_INTERVAL).await;
             }
             self.wait_for_connections().await;
         };
@@ -432,7 +432,7 @@ impl Readiness {
     async fn wait_for_set_drain(&self, set: &SetName) {
         // Without ports, connections cannot be counted, so the drain takes its full time.
         while self.ports.is_empty() || !self.now().checkers.have_stopped_for(set) {
-            sleep(SESSIONS_LOOK_EACH).await;
+            sleep(CONNECTIONS_POLL_INTERVAL).await;
         }
         self.wait_for_connections().await;
     }
@@ -442,7 +442,7 @@ impl Readiness {
         // The reply, and a request that was forwarded just before it, may still be in flight.
         sleep(IN_FLIGHT_FOR).await;
         while self.open_sessions().await > 0 {
-            sleep(SESSIONS_LOOK_EACH).await;
+            sleep(CONNECTIONS_POLL_INTERVAL).await;
         }
     }
 
@@ -464,7 +464,7 @@ impl Readiness {
             if drained.iter().all(|probed_set| self.why_not(probed_set.as_ref().map(SetName::as_str)).is_some()) {
                 return;
             }
-            sleep(SESSIONS_LOOK_EACH).await;
+            sleep(CONNECTIONS_POLL_INTERVAL).await;
         }
     }
 

@@ -4,7 +4,7 @@
 //! - A length is validated before memory is allocated for it.
 //! - An invalid frame closes the stream, and never ends the process.
 
-use crate::limits::PIECE_BYTES_MAX;
+use crate::limits::TUNNEL_FRAME_BYTES_MAX;
 
 /// The size of a frame's kind and channel, in bytes.
 const HEAD: usize = 5;
@@ -31,7 +31,7 @@ pub(crate) enum Frame {
 /// A protocol violation that makes the rest of the stream unreadable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ProtocolError {
-    #[error("invalid ssh tunnel frame of {0} bytes (maximum {max})", max = HEAD + PIECE_BYTES_MAX)]
+    #[error("invalid ssh tunnel frame of {0} bytes (maximum {max})", max = HEAD + TUNNEL_FRAME_BYTES_MAX)]
     Length(u32),
     #[error("unknown or malformed ssh tunnel frame of kind {0}")]
     Kind(u8),
@@ -87,7 +87,7 @@ impl Decoder {
         let Some((length, rest)) = self.waiting.split_first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length);
         let size = length as usize;
-        if !(HEAD..=HEAD + PIECE_BYTES_MAX).contains(&size) {
+        if !(HEAD..=HEAD + TUNNEL_FRAME_BYTES_MAX).contains(&size) {
             return Err(ProtocolError::Length(length));
         }
         let Some([kind, a, b, c, d, bytes @ ..]) = rest.get(..size) else { return Ok(None) };
@@ -105,7 +105,7 @@ mod tests {
         vec![
             Frame::Hello(b"{}".to_vec()),
             Frame::Open { channel: 1, voter: 2 },
-            Frame::Data { channel: u32::MAX, bytes: vec![7; PIECE_BYTES_MAX] },
+            Frame::Data { channel: u32::MAX, bytes: vec![7; TUNNEL_FRAME_BYTES_MAX] },
             Frame::Data { channel: 1, bytes: Vec::new() },
             Frame::End { channel: 1 },
             Frame::Close { channel: 3 },
@@ -137,7 +137,7 @@ mod tests {
             decoder.feed(bytes);
             decoder.next().expect_err("the frame is invalid")
         };
-        let long = u32::try_from(HEAD + PIECE_BYTES_MAX + 1).expect("small");
+        let long = u32::try_from(HEAD + TUNNEL_FRAME_BYTES_MAX + 1).expect("small");
         assert_eq!(refused(&long.to_le_bytes()), ProtocolError::Length(long));
         assert_eq!(refused(b"HTTP"), ProtocolError::Length(u32::from_le_bytes(*b"HTTP")));
         assert_eq!(refused(&4_u32.to_le_bytes()), ProtocolError::Length(4));

@@ -24,7 +24,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, interval, sleep_until};
 use tracing::debug;
 
-use crate::limits::{CARRIED_MAX, FRAMES_TO_SSH_MAX, PIECE_BYTES_MAX, PING_EVERY, WINDOW_BYTES};
+use crate::limits::{FRAMES_TO_SSH_MAX, PING_EVERY, TUNNEL_CONNECTIONS_MAX, TUNNEL_FRAME_BYTES_MAX, WINDOW_BYTES};
 use crate::remote::frame::{Decoder, Frame, ProtocolError};
 
 /// Why a tunnel closed.
@@ -66,7 +66,7 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Stream<R, W> {
         let exchange = async {
             self.write.write_all(&Frame::Hello(hello).encode()).await.map_err(lost)?;
             self.write.flush().await.map_err(lost)?;
-            let mut buffer = vec![0; PIECE_BYTES_MAX];
+            let mut buffer = vec![0; TUNNEL_FRAME_BYTES_MAX];
             loop {
                 match self.decoder.next()? {
                     Some(Frame::Hello(hello)) => return Ok(hello),
@@ -140,7 +140,7 @@ where
     let mut last_channel = 0_u32;
     let mut pings = interval(PING_EVERY);
     let mut last_received = Instant::now();
-    let mut buffer = vec![0; 4 * PIECE_BYTES_MAX];
+    let mut buffer = vec![0; 4 * TUNNEL_FRAME_BYTES_MAX];
 
     loop {
         loop {
@@ -164,7 +164,7 @@ where
                 }
                 Err(error) => return lost(error),
             },
-            Some(Accepted { voter, connection }) = accepted.recv(), if channels.len() < CARRIED_MAX => {
+            Some(Accepted { voter, connection }) = accepted.recv(), if channels.len() < TUNNEL_CONNECTIONS_MAX => {
                 last_channel = last_channel.wrapping_add(1);
                 let open = Some(Frame::Open { channel: last_channel, voter });
                 let connect = std::future::ready(Ok(connection));
@@ -221,7 +221,7 @@ fn handle_frame<D: Dial>(
             if channels.contains_key(&channel) {
                 return Err(ProtocolError::Rules(channel, "already open"));
             }
-            if channels.len() >= CARRIED_MAX {
+            if channels.len() >= TUNNEL_CONNECTIONS_MAX {
                 return Err(ProtocolError::Rules(channel, "too many channels"));
             }
             let dial = dial.clone();
@@ -304,11 +304,11 @@ async fn send_bytes(
     outward: &mpsc::Sender<Frame>,
 ) -> io::Result<()> {
     let closed = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-    let mut buffer = vec![0; PIECE_BYTES_MAX];
+    let mut buffer = vec![0; TUNNEL_FRAME_BYTES_MAX];
     loop {
         // Wait for one byte of the window, then read as much as the window allows.
         let first = window.acquire().await.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
-        let more = window.available_permits().min(PIECE_BYTES_MAX - 1);
+        let more = window.available_permits().min(TUNNEL_FRAME_BYTES_MAX - 1);
         let count = read.read(&mut buffer[..=more]).await?;
         if count == 0 {
             return outward.send(Frame::End { channel }).await.map_err(closed);

@@ -157,11 +157,11 @@ async fn protocol_violation_ends_the_stream() {
         violation(1, "credit exceeds the data sent")
     );
     let mut flood = open.encode();
-    for _ in 0..=WINDOW_BYTES / PIECE_BYTES_MAX {
-        flood.extend(Frame::Data { channel: 1, bytes: vec![0; PIECE_BYTES_MAX] }.encode());
+    for _ in 0..=WINDOW_BYTES / TUNNEL_FRAME_BYTES_MAX {
+        flood.extend(Frame::Data { channel: 1, bytes: vec![0; TUNNEL_FRAME_BYTES_MAX] }.encode());
     }
     assert_eq!(receive(&flood).await.0, violation(1, "data exceeds the window"));
-    let many = (0..=u32::try_from(CARRIED_MAX).expect("few"))
+    let many = (0..=u32::try_from(TUNNEL_CONNECTIONS_MAX).expect("few"))
         .flat_map(|channel| Frame::Open { channel, voter: 0 }.encode())
         .collect::<Vec<_>>();
     assert_eq!(receive(&many).await.0, violation(64, "too many channels"));

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::client::Client;
-use crate::limits::{NOISE_BYTES_MAX, SENTINEL_WITHIN, SILENCE, SSH_AGAIN};
+use crate::limits::{LOGIN_OUTPUT_BYTES_MAX, SENTINEL_WITHIN, SSH_RECONNECT_DELAY, TUNNEL_IDLE_TIMEOUT};
 use crate::remote::frame::Decoder;
 use crate::remote::mux::{Accepted, CloseReason, Dial, Stream, multiplex};
 use crate::remote::sentinel::{STREAM, Scanner};
@@ -84,7 +84,7 @@ impl SshTunnel {
     /// As [`SshTunnel::run`], with the remote machine's credentials. TLS ends here, and ssh protects the rest of the
     /// way.
     pub async fn run_with(self, client: Client, connector: Connector, stop: CancellationToken) {
-        let mut backoff = Backoff::new(SSH_AGAIN.0, SSH_AGAIN.1);
+        let mut backoff = Backoff::new(SSH_RECONNECT_DELAY.0, SSH_RECONNECT_DELAY.1);
         let mut last = String::new();
         loop {
             let began = Instant::now();
@@ -93,7 +93,7 @@ impl SshTunnel {
                 () = stop.cancelled() => return,
             };
 
-            if began.elapsed() > SSH_AGAIN.1 * 2 {
+            if began.elapsed() > SSH_RECONNECT_DELAY.1 * 2 {
                 backoff.reset();
             }
             // While another process manages the machine, every attempt fails alike, so a repeat is no warning.
@@ -144,7 +144,7 @@ impl SshTunnel {
                 info!(machine = %self.machine, destination = self.ssh.destination, version, "connected by ssh");
                 let voters = Voters { client: client.clone(), connector: connector.clone() };
                 let (_keep, no_connections) = mpsc::channel::<Accepted<DuplexStream>>(1);
-                multiplex(stream, no_connections, Some(voters), SILENCE).await
+                multiplex(stream, no_connections, Some(voters), TUNNEL_IDLE_TIMEOUT).await
             }
             Err(close_reason) => close_reason,
         };
@@ -161,7 +161,7 @@ impl SshTunnel {
 /// Returns the delay before the next attempt. The backoff counts from the start of the last one: a standby's remote
 /// agent spends that time waiting for the machine's lock, and servers expire if it is away when the lock becomes free.
 fn rest_of(backoff: Duration, attempt: Duration) -> Duration {
-    backoff.saturating_sub(attempt).max(SSH_AGAIN.0)
+    backoff.saturating_sub(attempt).max(SSH_RECONNECT_DELAY.0)
 }
 
 /// Reads up to the start marker. Returns a decoder with the bytes that followed it.
@@ -187,7 +187,7 @@ async fn skip_noise(read: &mut (impl AsyncRead + Unpin)) -> Result<Decoder, Stri
             Err(_) => {
                 let noise = scanner.noise();
                 return Err(format!(
-                    "the login printed more than {NOISE_BYTES_MAX} bytes before the remote agent started: … {noise:?}"
+                    "the login printed more than {LOGIN_OUTPUT_BYTES_MAX} bytes before the remote agent started: … {noise:?}"
                 ));
             }
         }
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn standby_returns_at_once_and_a_quick_failure_backs_off() {
-        let (shortest, longest) = SSH_AGAIN;
+        let (shortest, longest) = SSH_RECONNECT_DELAY;
         assert_eq!(rest_of(longest, leaseward_node::limits::DYING_AGENT_WAIT), shortest);
         assert_eq!(rest_of(longest, Duration::ZERO), longest);
     }

@@ -3,7 +3,7 @@
 //! Invariant: output before the marker is bounded and skipped, however reads split it. No byte after the marker is
 //! lost.
 
-use crate::limits::NOISE_BYTES_MAX;
+use crate::limits::LOGIN_OUTPUT_BYTES_MAX;
 
 /// The marker that the remote agent prints before its first frame.
 pub(crate) const STREAM: &[u8] = b"-----LEASEWARD STREAM 1-----\n";
@@ -23,7 +23,7 @@ impl Scanner {
     /// Consumes the next chunk. Returns the bytes after the marker, once it is found.
     ///
     /// # Errors
-    /// [`NoSentinel`] if more than [`NOISE_BYTES_MAX`] bytes came without the marker.
+    /// [`NoSentinel`] if more than [`LOGIN_OUTPUT_BYTES_MAX`] bytes came without the marker.
     pub(crate) fn feed(&mut self, chunk: &[u8]) -> Result<Option<Vec<u8>>, NoSentinel> {
         // The marker may span two chunks.
         let from = self.seen.len().saturating_sub(self.sentinel.len());
@@ -31,7 +31,7 @@ impl Scanner {
         if let Some(at) = find(&self.seen[from..], &self.sentinel) {
             return Ok(Some(self.seen.split_off(from + at + self.sentinel.len())));
         }
-        if self.seen.len() > NOISE_BYTES_MAX { Err(NoSentinel) } else { Ok(None) }
+        if self.seen.len() > LOGIN_OUTPUT_BYTES_MAX { Err(NoSentinel) } else { Ok(None) }
     }
 
     /// Returns the end of the skipped output, for an error message.
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn endless_banner_is_rejected() {
         let mut scanner = Scanner::new(STREAM);
-        let fed = (0..=NOISE_BYTES_MAX / 1_000).find_map(|_| scanner.feed(&[b'x'; 1_000]).err());
+        let fed = (0..=LOGIN_OUTPUT_BYTES_MAX / 1_000).find_map(|_| scanner.feed(&[b'x'; 1_000]).err());
         assert_eq!(fed, Some(NoSentinel));
         assert!(scanner.noise().len() <= 300);
     }

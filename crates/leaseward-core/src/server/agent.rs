@@ -92,10 +92,10 @@ impl SessionLoop<'_> {
         let (mut helpers, mut views) = (TaskSet::new(), servers.views());
         let reporter = Reporter { client: client.clone(), machine: machine.clone(), session: keeper.session() };
         helpers.spawn(corrections::follow(client.another(), machine.clone(), supervisor.clone()));
-        helpers.spawn(units::follow(reporter.clone(), supervisor.clone(), views.clone(), keeper.standing()));
+        helpers.spawn(units::follow(reporter.clone(), supervisor.clone(), views.clone(), keeper.session_status()));
         for kind in [CheckKind::Standby, CheckKind::Preference] {
             let (reporter, supervisor) = (reporter.clone(), supervisor.clone());
-            helpers.spawn(standby::follow(kind, reporter, supervisor, views.clone(), keeper.standing()));
+            helpers.spawn(standby::follow(kind, reporter, supervisor, views.clone(), keeper.session_status()));
         }
         // The loop goes on meanwhile, because a planned move needs it to stop the service's companions.
         let mut hand_over = pin!(hand_over::prepare_hand_over(requests, client.another(), machine, keeper));

@@ -114,7 +114,7 @@ impl Worker<'_> {
         };
         // What is not reported by then expires with the session.
         let leave_timeout = async {
-            self.stopping.run_until_cancelled(self.keeper.standing().wait_for(|status| status.over)).await;
+            self.stopping.run_until_cancelled(self.keeper.session_status().wait_for(|status| status.over)).await;
             self.stopping.cancel();
             sleep(STOP_TIMEOUT + LEAVE_TIMEOUT + self.client.allowance()).await;
         };
@@ -129,7 +129,7 @@ impl Worker<'_> {
         let mut start = |(revision, orders): (Revision, Vec<(TimerName, Run)>)| {
             while attempts.try_join_next().is_some() {}
             for (timer, run) in orders {
-                let (status, stopping) = (self.keeper.standing(), self.stopping.clone());
+                let (status, stopping) = (self.keeper.session_status(), self.stopping.clone());
                 let stop_budget = (self.keeper.ttl() / 4).min(Duration::from_secs(1));
                 let assignment =
                     Assignment { timer, run, status, stop_budget, stopping, stops: self.stops.subscribe() };
@@ -146,7 +146,7 @@ impl Worker<'_> {
         // Attempts that were assigned meanwhile are returned, or their retries would wait for a TTL.
         self.withdraw().await;
         self.keeper.renewed(LEAVE_TIMEOUT + self.client.allowance()).await;
-        while self.keeper.standing().borrow().held.values().any(|token| token.revision() > seen_revision) {
+        while self.keeper.session_status().borrow().held.values().any(|token| token.revision() > seen_revision) {
             seen_revision = start(self.orders(seen_revision).await);
         }
         while attempts.join_next().await.is_some() {}
@@ -164,7 +164,7 @@ impl Worker<'_> {
             let turn = self.client.turn();
             // Renewals reveal new grants, so they expose a node that fails to deliver the orders.
             let overdue = async {
-                self.keeper.standing().wait_for(|status| status.held_revision > seen_revision).await.ok();
+                self.keeper.session_status().wait_for(|status| status.held_revision > seen_revision).await.ok();
                 sleep(ORDERS_TIMEOUT + self.client.allowance()).await;
             };
             let poll = async {

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::limits::AUDIT_EACH;
+use crate::limits::AUDIT_WRITE_INTERVAL;
 
 /// The size at which the log is rotated.
 const BYTES_MAX: u64 = 16 << 20;
@@ -55,7 +55,7 @@ pub(super) async fn run(mut published: watch::Receiver<Published>, dir: PathBuf)
         } else if published.changed().await.is_err() {
             return;
         }
-        sleep(AUDIT_EACH).await;
+        sleep(AUDIT_WRITE_INTERVAL).await;
     }
 }
 

@@ -30,7 +30,7 @@ use super::log_filter::NodeLog;
 use super::{Voter, security};
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::limits::PROMISED_FOR;
+use crate::limits::BLOB_PIN_DURATION;
 
 /// With two workers, a large request does not delay renewals.
 const WORKERS: usize = 2;
@@ -292,7 +292,7 @@ impl Shared {
             security::create_cluster(settings.clone(), tls, options.database.clone()).await?;
         }
 
-        let starting = Voter::start_with(settings, start, options, PROMISED_FOR);
+        let starting = Voter::start_with(settings, start, options, BLOB_PIN_DURATION);
         let Some(voter) = self.abandoned.run_until_cancelled(starting).await else { return Ok(()) };
         let voter = Arc::new(voter?);
         let replica = voter.replica();

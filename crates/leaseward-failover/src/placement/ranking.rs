@@ -189,7 +189,7 @@ fn order(request: Request<'_>, choice: &mut Choice) {
     }
 
     // Prefer a failover target that is prepared. In a group, one member that lacks something there decides.
-    let targets = members.iter().filter_map(|(_, server)| server.heir());
+    let targets = members.iter().filter_map(|(_, server)| server.failover_target());
     if let Some(target) = targets.max_by_key(|target| matches!(target.readiness, Readiness::Lacking(_)))
         && let Some(index) = choice.fit.iter().position(|machine| *machine == target.machine)
     {

@@ -97,7 +97,7 @@ pub(crate) fn next_step(
         Some(_) => {
             let is_stable = state.elapsed().0 >= activation.active_since?.0 + SERVICE_STABLE_MS;
             let avoids = state.feature_level() >= REPLICAS && !is_stable && !service.failures.is_empty();
-            return avoids.then(|| (Duration::from_millis(SERVICE_STABLE_MS + 1_000), Command::EndPauses { term }));
+            return avoids.then(|| (Duration::from_millis(SERVICE_STABLE_MS + 1_000), Command::tick(term)));
         }
     };
     Some((wait, ServiceAction::TimeOut { seen, term }.on(name)))

@@ -3,7 +3,7 @@
 use leaseward_state::server::Server;
 use leaseward_state::{Command, Refusal, Reply, ServerName, State};
 
-use super::{DryRun, Prediction, foresee};
+use super::{DryRun, Prediction, predict};
 
 /// Applies the commands that `next` derives from each state, until it has none even after the cluster has settled.
 /// Returns the effect on each affected server, and the final state.
@@ -33,7 +33,7 @@ pub fn predict_rounds(
 /// Returns why a restart would leave a server down, or one of the dependents that restart with it.
 #[must_use]
 pub fn restart_objection(state: &State, name: &ServerName) -> Option<String> {
-    let predictions = foresee(state, &Command::Restart { server: name.clone() }).ok()?;
+    let predictions = predict(state, &Command::Restart { server: name.clone() }).ok()?;
     let is_running = |server: &ServerName| state.server(server).is_some_and(Server::is_staying);
     let is_restarted = |server: &ServerName| {
         server == name || state.dependents(name).iter().any(|(dependent, _)| *dependent == server)

@@ -116,7 +116,7 @@ fn upgrade_or_restore_corrects_a_future_time() {
     world.policy(|policy| policy.maintenance = maintenance);
     world.apply(UPGRADE);
     assert_eq!(world.state.now(), UnixMillis(DAY), "earlier levels keep the greatest stamp");
-    let restored = world.state.anew(UnixMillis(7)).unwrap();
+    let restored = world.state.restored(UnixMillis(7)).unwrap();
     assert_eq!(restored.policy().maintenance.as_ref().unwrap().until, Some(UnixMillis(3_007)));
     // This entry heals the state, and also writes back the deadline from before.
     world.policy(|policy| policy.concurrent_starts = 9);

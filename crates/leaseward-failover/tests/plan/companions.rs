@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_failover::plan::service::ServicePlanner;
-use leaseward_failover::predict::foresee_deaths;
+use leaseward_failover::predict::predict_deaths;
 use leaseward_state::command::ServerReport;
 use leaseward_state::internal::ServerExtension;
 use leaseward_state::network::LinkFault::{NoCarrier, Recovering};
@@ -164,7 +164,7 @@ fn lost_address_waits_for_its_own_grace_and_is_never_poison() {
 fn prediction_includes_the_wait_for_the_host() {
     let mut fixture = Fixture::new();
     fixture.put("a", None, |spec| (spec.candidates, spec.grace_ms) = (machines(&["m1"]), Some(5_000)));
-    let address = foresee_deaths(&fixture.world.state, &machines(&["m1"])).pop().unwrap();
+    let address = predict_deaths(&fixture.world.state, &machines(&["m1"])).pop().unwrap();
     assert_eq!((address.to, address.wait_ms), (Some(machine("m2")), Some(8_006)));
 }
 

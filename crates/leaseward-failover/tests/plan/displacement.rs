@@ -1,6 +1,6 @@
 //! Tests that servers are displaced for those of higher priority.
 
-use leaseward_failover::predict::foresee_deaths;
+use leaseward_failover::predict::predict_deaths;
 use leaseward_state::command::Assign;
 use leaseward_state::internal::ServerExtension;
 use leaseward_state::network::LinkFault;
@@ -67,7 +67,7 @@ fn capacity_and_anti_affinity_yield_to_a_failover() {
     for (capacity, name, other) in [(1, "db", "nobody"), (9, "db", "minor"), (9, "minor", "db")] {
         let mut world = pair(capacity, &["m2", "m1"]);
         world.separate(name, other);
-        let predicted = foresee_deaths(&world.state, &machines(&["m3"]));
+        let predicted = predict_deaths(&world.state, &machines(&["m3"]));
         assert_eq!(predicted.iter().flat_map(|it| it.to.clone()).collect::<Vec<_>>(), machines(&["m2", "m1"]));
         assert_eq!(predicted[0].wait_ms, predicted[1].wait_ms.map(|stop| stop + 3_106));
         world.close("m3");

@@ -1,6 +1,6 @@
 //! Compares the planner with an exhaustive search: after the loss of a machine, every server runs if that is possible.
 
-use leaseward_failover::predict::foresee_deaths;
+use leaseward_failover::predict::predict_deaths;
 use leaseward_state::server::Server;
 use leaseward_state::{MachineName, ServerName, State};
 
@@ -90,7 +90,7 @@ fn every_solvable_loss_is_solved_as_predicted() {
             let Some(moves) = solve(&world.state) else { continue };
             (solvable, with_moves) = (solvable + 1, with_moves + usize::from(moves > 0));
 
-            let is_predicted = foresee_deaths(&before.state, &[machine(lost)]).iter().all(|it| it.to.is_some());
+            let is_predicted = predict_deaths(&before.state, &[machine(lost)]).iter().all(|it| it.to.is_some());
             let steps = world.converge();
             let displaced = world.state.room_claims().count() + steps.matches('-').count();
             let has_dependents = world.state.servers().any(|(name, _)| !world.state.dependents(name).is_empty());

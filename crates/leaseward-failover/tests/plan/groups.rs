@@ -1,6 +1,6 @@
 //! Tests `after` and `with`.
 
-use leaseward_failover::predict::{foresee, foresee_deaths};
+use leaseward_failover::predict::{predict, predict_deaths};
 use leaseward_state::network::LinkFault;
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{ServerSpec, Wanted};
@@ -102,7 +102,7 @@ fn machine_must_suit_every_member() {
         obstacle(&mut world);
         world.converge();
         assert!(
-            foresee_deaths(&world.state, &machines(&["m1"]))
+            predict_deaths(&world.state, &machines(&["m1"]))
                 .iter()
                 .all(|prediction| prediction.to == Some(machine("m3")))
         );
@@ -146,7 +146,7 @@ fn group_waits_for_its_slowest_fence() {
         spec.grace_ms = Some(9_000);
     });
     assert!(
-        foresee_deaths(&world.state, &machines(&["m1"])).iter().all(|prediction| prediction.wait_ms == Some(12_006))
+        predict_deaths(&world.state, &machines(&["m1"])).iter().all(|prediction| prediction.wait_ms == Some(12_006))
     );
     world.close("m1");
     world.apply_plan();
@@ -171,7 +171,7 @@ fn prerequisite_takes_the_place_of_its_waiting_dependent() {
 #[test]
 fn dry_run_of_a_stop_names_the_dependents() {
     let predictions =
-        foresee(&stack().state, &Command::SetWanted { server: server("app"), wanted: Wanted::Stopped }).unwrap();
+        predict(&stack().state, &Command::SetWanted { server: server("app"), wanted: Wanted::Stopped }).unwrap();
     let reasons: Vec<_> =
         predictions.iter().map(|prediction| (prediction.server.as_str(), prediction.why_not.as_deref())).collect();
     assert_eq!(reasons, [("app", None), ("vip", Some("waiting for app to run first"))]);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use leaseward_failover::internal::{InstancePlanner, InstanceRollout, InstanceSet, awaited_servers};
-use leaseward_failover::predict::foresee;
+use leaseward_failover::predict::predict;
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::{SetHook, SetSpec};
 use leaseward_state::internal::{
@@ -186,7 +186,7 @@ fn instances_follow_the_machines() {
 #[test]
 fn only_a_change_of_the_process_or_its_check_restarts_instances() {
     let mut fixture = Fixture::new();
-    assert_eq!(foresee(&fixture.world.state, &put("db", "v2", |_| ())).unwrap().len(), 3);
+    assert_eq!(predict(&fixture.world.state, &put("db", "v2", |_| ())).unwrap().len(), 3);
     assert_eq!(fixture.roll("v2"), ROLLED);
     assert_eq!(fixture.after(put("db", "v2", |spec| spec.priority = 3)), "");
     assert!(fixture.world.state.servers().all(|(_, it)| it.spec.priority == 3));
@@ -326,7 +326,7 @@ fn server_is_colocated_with_a_healthy_instance() {
         assert_eq!(fixture.settle(), "", "the address has no other machine");
         assert_eq!(fixture.set_wanted("db.m1", Wanted::Running), "+db.m1@m1 -ip +ip@m1&-db.m3");
         fixture.set_wanted("db.m2", Wanted::Running);
-        let predicted = foresee(&fixture.world.state, &put("db", "v2", |_| ())).unwrap();
+        let predicted = predict(&fixture.world.state, &put("db", "v2", |_| ())).unwrap();
         assert!(predicted.iter().any(|it| it.server == server("ip")));
         assert_eq!(fixture.begin("v2"), "-ip -db.m1&+ip@m2 +db.m1@m1");
     }
@@ -429,7 +429,7 @@ fn first_round_waits_for_a_machine_that_has_no_instance_yet() {
 fn round_after_a_restore_waits_for_a_machine_that_got_its_instance_after_the_backup() {
     let mut fixture = Fixture::replicated();
     fixture.world.machine_with("m4", |_| ());
-    fixture.world.state = fixture.world.state.anew(UnixMillis(1)).unwrap();
+    fixture.world.state = fixture.world.state.restored(UnixMillis(1)).unwrap();
     ["m1", "m2", "m3"].into_iter().for_each(|name| fixture.world.restart_agent(name));
     assert!(!fixture.settle().contains('*'));
     fixture.world.restart_agent("m4");

@@ -1,7 +1,7 @@
 //! Tests how mounts without the lease affect placement.
 
 use leaseward_failover::internal::restart_objection;
-use leaseward_failover::predict::foresee;
+use leaseward_failover::predict::predict;
 use leaseward_state::command::ServerReport;
 use leaseward_state::internal::{
     DiskIdentity, FoundMount, MountStatus, ReportMounts, Respond, UnitsPoll, stray_mounts, unit_wait,
@@ -184,7 +184,7 @@ fn a_prediction_assumes_that_a_new_disk_is_not_mounted() {
     let mut spec = ServerSpec::new(["serve"]);
     with_disk(&mut spec);
     let put = Command::PutServer { server: server("db"), spec: spec.into(), if_version: None };
-    assert_eq!(foresee(&World::with_three_machines().state, &put).expect("it is accepted")[0].to, Some(machine("m1")));
+    assert_eq!(predict(&World::with_three_machines().state, &put).expect("it is accepted")[0].to, Some(machine("m1")));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests how link and disk faults affect placement.
 
 use leaseward_failover::placement::move_objection;
-use leaseward_failover::predict::foresee_deaths;
+use leaseward_failover::predict::predict_deaths;
 use leaseward_state::internal::{DiskFault, ReportDisks};
 use leaseward_state::network::LinkFault::{Down, NoCarrier, NoGateway, Recovering};
 use leaseward_state::policy::Pause;
@@ -77,7 +77,7 @@ fn every_kind_of_placement_avoids_a_dead_link() {
     world.assert_plan("m3 prepares for web");
     world.suspect("m1", false);
     assert_eq!(move_objection(&world.state, &server("web"), &machine("m2")).unwrap(), "eth1 is down");
-    assert_eq!(foresee_deaths(&world.state, &machines(&["m1"]))[0].to, Some(machine("m3")));
+    assert_eq!(predict_deaths(&world.state, &machines(&["m1"]))[0].to, Some(machine("m3")));
     let mut restored = world.reload();
     restored.drain("m1", "repair");
     assert_eq!(restored.converge(), "-web +web@m3");

@@ -88,7 +88,7 @@ fn a_paused_server_that_an_operator_took_out_of_service_stays_down() {
 #[test]
 fn a_paused_server_stays_down_after_a_restore() {
     let mut world = in_maintenance();
-    world.state = world.state.anew(UnixMillis(1)).expect("it is restored");
+    world.state = world.state.restored(UnixMillis(1)).expect("it is restored");
     world.restart_agent("m2");
     assert_eq!(world.converge(), "");
     world.assert_plan("paused: new switches");

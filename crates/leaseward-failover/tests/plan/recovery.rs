@@ -27,7 +27,7 @@ fn run(world: &mut World, seconds: u64, fails: impl Fn(&str, &str) -> bool) -> V
 }
 
 fn announcements(world: &World) -> usize {
-    world.state.ledger().filter(|recorded| matches!(recorded.event, Event::ServerFailed { .. })).count()
+    world.state.event_history().filter(|recorded| matches!(recorded.event, Event::ServerFailed { .. })).count()
 }
 
 #[test]

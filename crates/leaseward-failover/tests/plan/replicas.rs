@@ -393,7 +393,7 @@ fn drain_moves_an_ordinary_service_and_new_keys_do_not_interrupt_it() {
 #[test]
 fn round_after_a_restore_waits_for_every_candidate() {
     let mut fixture = Fixture::active(&["a", "b"]);
-    fixture.world.state = fixture.world.state.anew(UnixMillis(1)).unwrap();
+    fixture.world.state = fixture.world.state.restored(UnixMillis(1)).unwrap();
     fixture.world.restart_agent("m2");
     fixture.world.converge();
     fixture.report_position("b", 20);

@@ -262,7 +262,7 @@ fn lease_is_protected_only_while_the_service_exists() {
 #[test]
 fn restored_service_waits_for_every_candidate_because_it_may_have_moved() {
     let mut fixture = Fixture::active(ExactlyOnce);
-    fixture.world.state = fixture.world.state.anew(UnixMillis(1)).unwrap();
+    fixture.world.state = fixture.world.state.restored(UnixMillis(1)).unwrap();
     fixture.world.restart_agent("m1");
     fixture.world.apply_plan();
     fixture.world.ready("a");

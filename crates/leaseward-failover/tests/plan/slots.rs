@@ -293,7 +293,7 @@ fn dry_run_places_more_servers_than_it_has_rounds_and_keeps_them_apart() {
     // Only `a` names the rule, and m1 is the first choice of both.
     world.server("a", |spec| (spec.candidates, spec.apart_from) = (machines(&["m1"]), [server("z")].into()));
     world.server("z", |spec| spec.candidates = machines(&["m1", "m2"]));
-    let count = leaseward_failover::limits::FORESEEN_ROUNDS_MAX * 2;
+    let count = leaseward_failover::limits::PREDICTION_ROUNDS_MAX * 2;
     (0..count).for_each(|i| world.server(&format!("s{i}"), |_| {}));
 
     let targets: Vec<_> = world.predict("a", |_| {}).into_iter().filter_map(|(_, to, _)| to).collect();

@@ -1,7 +1,7 @@
 //! Tests how standby checks affect placement.
 
 use leaseward_failover::placement::move_objection;
-use leaseward_failover::predict::{foresee, foresee_deaths};
+use leaseward_failover::predict::{predict, predict_deaths};
 use leaseward_state::internal::{
     CheckKind, MachinePoll, Orders, ReportStandby, Respond, ServerExtension, Standby, StandbyCheck,
 };
@@ -76,7 +76,7 @@ fn unfit_machine_is_no_last_resort_and_the_reason_has_no_output() {
 #[test]
 fn failover_move_drain_and_failback_skip_an_unfit_machine() {
     let mut world = running();
-    assert_eq!(foresee_deaths(&world.state, &[machine("m1")])[0].to, Some(machine("m3")));
+    assert_eq!(predict_deaths(&world.state, &[machine("m1")])[0].to, Some(machine("m3")));
     assert!(move_objection(&world.state, &server("web"), &machine("m2")).is_some());
     world.drain("m1", "repair");
     assert_eq!(world.converge(), "-web +web@m3");
@@ -168,7 +168,7 @@ fn restore_and_removal_leave_no_results() {
     };
     let mut world = running();
     assert!(has_rows(&world.state, "standby_results"));
-    assert!(!has_rows(&world.state.anew(UnixMillis(1)).unwrap(), "standby_results"));
+    assert!(!has_rows(&world.state.restored(UnixMillis(1)).unwrap(), "standby_results"));
     world.set_wanted("web", Wanted::Stopped);
     world.converge();
     world.apply(Command::RemoveServer { server: server("web"), if_version: None });
@@ -196,7 +196,7 @@ fn group_waits_for_a_new_members_result_and_moves_only_where_it_passes() {
 
 #[test]
 fn dry_run_assumes_that_a_new_check_passes() {
-    assert_eq!(foresee(&World::with_three_machines().state, &put(|_, _| ())).unwrap()[0].to, Some(machine("m1")));
+    assert_eq!(predict(&World::with_three_machines().state, &put(|_, _| ())).unwrap()[0].to, Some(machine("m1")));
 }
 
 #[test]

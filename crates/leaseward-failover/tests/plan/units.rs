@@ -1,7 +1,7 @@
 //! Tests how the reports on a systemd unit affect placement, and which machines guard it.
 
 use leaseward_failover::internal::{InstancePlanner, default_deadline};
-use leaseward_failover::predict::{foresee, foresee_deaths};
+use leaseward_failover::predict::{predict, predict_deaths};
 use leaseward_state::internal::{
     InheritedTimeouts, MachinePoll, Orders, ReportUnits, Respond, ServerExtension, UnitStatus, UnitTimeouts, UnitsPoll,
     server_grace_ms, unit_wait,
@@ -109,11 +109,11 @@ fn a_failover_skips_an_unfit_machine_and_a_report_ends_with_its_session() {
 #[test]
 fn predictions_assume_that_a_new_unit_is_installed_and_use_its_grace() {
     let world = World::with_three_machines();
-    let predictions = foresee(&world.state, &put(|_, _| ())).expect("it is accepted");
+    let predictions = predict(&world.state, &put(|_, _| ())).expect("it is accepted");
     assert_eq!(predictions[0].to, Some(machine("m1")));
 
     let world = running();
-    let predictions = foresee_deaths(&world.state, &[machine("m1")]);
+    let predictions = predict_deaths(&world.state, &[machine("m1")]);
     assert_eq!(predictions[0].to, Some(machine("m3")));
 
     let grace =

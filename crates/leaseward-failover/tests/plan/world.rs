@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use leaseward_failover::plan::{LeaderObservations, Plan, plan};
-use leaseward_failover::predict::foresee;
+use leaseward_failover::predict::predict;
 use leaseward_failover::validate::misfit;
 use leaseward_state::command::{OpenMachine, PublishSet, ServerReport};
 use leaseward_state::config::{Digest, SyncState};
@@ -128,7 +128,7 @@ impl World {
         let mut spec = self.state.server(&server(name)).expect("it exists").spec.clone();
         change(&mut spec);
         let put = Command::PutServer { server: server(name), spec: Box::new(spec), if_version: None };
-        let predictions = foresee(&self.state, &put).expect("it is accepted");
+        let predictions = predict(&self.state, &put).expect("it is accepted");
         predictions.into_iter().map(|prediction| (prediction.from, prediction.to, prediction.wait_ms)).collect()
     }
 
@@ -250,7 +250,7 @@ impl World {
     }
 
     pub(crate) fn plan(&mut self, term: Term) -> Plan {
-        self.observed.look(&self.state, self.now, UnixMillis(self.clock + self.wall_ahead));
+        self.observed.observe(&self.state, self.now, UnixMillis(self.clock + self.wall_ahead));
         plan(&self.state, &self.observed, self.now, term)
     }
 

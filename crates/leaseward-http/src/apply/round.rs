@@ -264,7 +264,7 @@ fn shares_address(first: &ServerSpec, second: &ServerSpec) -> bool {
 
 /// Returns whether a server's spec changed after its assignment. The addresses of the earlier spec are unknown.
 fn ran_earlier_spec(state: &State, name: &ServerName) -> bool {
-    let latest = state.ledger().rev().find_map(|recorded| match &recorded.event {
+    let latest = state.event_history().rev().find_map(|recorded| match &recorded.event {
         Event::ServerDefined { server, .. } if server == name => Some(true),
         Event::ServerAssigned { server, .. } if server == name => Some(false),
         _ => None,

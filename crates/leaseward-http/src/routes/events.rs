@@ -33,8 +33,8 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, Params, wait};
 use crate::limits::{
-    PAGE_MAX, PAGE_USUAL, REVISIONS_EACH_MIN, STREAM_BEHIND_MAX, STREAM_COMMENT, STREAM_EVENTS_AT_ONCE,
-    STREAM_LOOK_EACH,
+    PAGE_DEFAULT, PAGE_MAX, REVISION_INTERVAL_MIN, STREAM_BEHIND_MAX, STREAM_CHECK_INTERVAL, STREAM_COMMENT,
+    STREAM_EVENTS_AT_ONCE,
 };
 use crate::model::{Compacted, Duration, EventList, Snapshot, Time, Wide};
 use crate::response::{At, Fault};
@@ -170,7 +170,8 @@ async fn events(
                 problem::of(Code::Invalid, "`revisions` cannot be combined with `kinds`, `prefix` or `after`").into()
             );
         }
-        let ticker = RevisionStream { published, interval: wait(interval)?.max(REVISIONS_EACH_MIN), last_sent: None };
+        let ticker =
+            RevisionStream { published, interval: wait(interval)?.max(REVISION_INTERVAL_MIN), last_sent: None };
         return Ok(
             (UNBUFFERED, Sse::new(revisions(ticker).take_until(is_behind)).keep_alive(keep_alive)).into_response()
         );
@@ -204,7 +205,7 @@ async fn list(
     filter: &Filter,
     params: &EventParams,
 ) -> Result<At<Json<EventList>>, Fault> {
-    let limit = params.limit.map_or(PAGE_USUAL, |limit| limit as usize);
+    let limit = params.limit.map_or(PAGE_DEFAULT, |limit| limit as usize);
     if limit == 0 || limit > PAGE_MAX {
         return Err(problem::of(Code::Invalid, format!("`limit` must be between 1 and {PAGE_MAX}")).into());
     }
@@ -256,7 +257,7 @@ async fn list(
 /// Cancel safe.
 pub(super) async fn falls_behind(api: Api, fresh: Freshness) -> Fault {
     loop {
-        sleep(STREAM_LOOK_EACH).await;
+        sleep(STREAM_CHECK_INTERVAL).await;
         let is_recent = api.replica.state_age().is_some_and(|age| age < STREAM_BEHIND_MAX);
         if (fresh.consistency() == Consistency::Stale || !is_recent)
             && let Err(fault) = api.read(&fresh).await
@@ -299,7 +300,8 @@ fn newest<'a>(
     limit: usize,
 ) -> Vec<&'a RecordedEvent> {
     let mut items: Vec<&RecordedEvent> = Vec::new();
-    let older = state.ledger().rev().skip_while(|recorded| before.is_some_and(|before| recorded.revision >= before));
+    let older =
+        state.event_history().rev().skip_while(|recorded| before.is_some_and(|before| recorded.revision >= before));
     for recorded in older.filter(|recorded| filter.matches(recorded)) {
         if items.len() >= limit && items.last().map(|last| last.revision) != Some(recorded.revision) {
             break;

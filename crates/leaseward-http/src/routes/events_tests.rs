@@ -42,7 +42,7 @@ fn list_resumes_after_the_last_revision() {
 
 #[test]
 fn reader_behind_compaction_is_notified() {
-    let state = state(leaseward_state::limits::LEDGER_MAX as u64 + 5);
+    let state = state(leaseward_state::limits::EVENT_HISTORY_MAX as u64 + 5);
     assert_eq!(state.compacted(), Revision(5));
     let compacted = after_revision(&state, &Filter::default(), Revision(4), 1);
     assert!(matches!(compacted, Err(Fault::Problem(problem)) if problem.code == "LW0207"));

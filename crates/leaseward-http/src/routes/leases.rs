@@ -24,7 +24,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, check_applied, name, not_found, wait};
-use crate::limits::TTL_MS_USUAL;
+use crate::limits::TTL_MS_DEFAULT;
 use crate::model::{self, AcquireLease, Lease, LeaseList, Revoke, Wide};
 use crate::page::Page;
 use crate::response::{At, Fault, tagged};
@@ -120,7 +120,7 @@ async fn acquire(
     let lease: LeaseName = name(&lease)?;
     write.without_version()?;
     let time_limit = body.wait.map(wait).transpose()?.filter(|wait| !wait.is_zero());
-    let ttl_ms = body.ttl.map_or(TTL_MS_USUAL, model::Duration::millis);
+    let ttl_ms = body.ttl.map_or(TTL_MS_DEFAULT, model::Duration::millis);
     let started = Instant::now();
     // A claim that fails is withdrawn, and reports an uncertain withdrawal itself.
     write.change_slot = Default::default();

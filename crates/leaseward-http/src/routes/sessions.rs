@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name};
-use crate::limits::{REMAINING_TIMEOUT, RENEWALS_MAX, STALE_REMAINING_TIMEOUT, TTL_MS_USUAL};
+use crate::limits::{REMAINING_TIMEOUT, RENEWALS_MAX, STALE_REMAINING_TIMEOUT, TTL_MS_DEFAULT};
 use crate::model::{self, KeepAlive, Lease, OpenSession, Renew, Renewed, RenewedOne, Session, SessionList};
 use crate::page::{Page, number_key};
 use crate::response::{At, Fault, tagged};
@@ -85,7 +85,7 @@ async fn open(
     Body(body): Body<OpenSession>,
 ) -> Result<At<Response>, Fault> {
     write.without_condition()?;
-    let ttl_ms = body.ttl.map_or(TTL_MS_USUAL, model::Duration::millis);
+    let ttl_ms = body.ttl.map_or(TTL_MS_DEFAULT, model::Duration::millis);
     let command = Command::OpenSession { name: body.name, ttl_ms };
     let (revision, reply) = api.commit_single(&write, command).await?;
     let Reply::Session(id) = reply else { return Err(problem::of(Code::Internal, "no session was opened").into()) };

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use leaseward_core::internal::problems::Survey;
-use leaseward_failover::predict::{Foreseen, foresee_deaths, loss_of};
+use leaseward_failover::predict::{Prediction as ServerPrediction, loss_of, predict_deaths};
 use leaseward_state::server::Server;
 use leaseward_state::text::counted;
 use leaseward_state::{MachineName, ServerName};
@@ -67,15 +67,15 @@ async fn deaths(
         return Ok(At(state.revision(), Json(Prediction { sentence, ..prediction(&state, event, &all_stop(&state)) })));
     }
 
-    let servers = prediction(&state, event, &foresee_deaths(&state, &machines));
+    let servers = prediction(&state, event, &predict_deaths(&state, &machines));
     Ok(At(state.revision(), Json(service::view::predict(servers, &state, &loss_of(&state, &machines)))))
 }
 
-fn all_stop(state: &leaseward_state::State) -> Vec<Foreseen> {
+fn all_stop(state: &leaseward_state::State) -> Vec<ServerPrediction> {
     let stop = |(name, server): (&ServerName, &Server)| {
         let (from, why_not) =
             (Some(server.assignment()?.machine.clone()), Some("the cluster has no quorum".to_owned()));
-        Some(Foreseen { server: name.clone(), from, to: None, wait_ms: None, start_ms: None, why_not })
+        Some(ServerPrediction { server: name.clone(), from, to: None, wait_ms: None, start_ms: None, why_not })
     };
     state.servers().filter_map(stop).collect()
 }

@@ -162,7 +162,7 @@ fn planned_cause(state: &State, name: &ServerName, cause: Cause) -> Option<Strin
         return None;
     }
     let assigned = state.server(name)?.last_token?.revision();
-    let last = state.ledger().rev().filter(|it| it.revision < assigned).find(|it| {
+    let last = state.event_history().rev().filter(|it| it.revision < assigned).find(|it| {
         matches!(&it.event, Event::ServerMoving { server, .. } | Event::ServerWanted { server, .. }
             | Event::ServerAssigned { server, .. } if server == name)
     });
@@ -310,7 +310,7 @@ fn suspicion(explanation: &mut Explanation, state: &State, server: &Server) {
             Time::from(since)
         ));
     }
-    match server.heir().map(|target| (&target.machine, &target.readiness)) {
+    match server.failover_target().map(|target| (&target.machine, &target.readiness)) {
         Some((target, Readiness::Preparing)) => explanation.because(format!("{target} is preparing to take over")),
         Some((target, Readiness::Ready)) => explanation.because(format!("{target} is ready to take over")),
         Some((target, Readiness::Lacking(missing))) => {

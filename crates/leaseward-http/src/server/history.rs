@@ -31,13 +31,13 @@ pub(crate) fn incidents(state: &State, name: &ServerName) -> History {
 
 /// Returns a server's incidents, oldest first.
 pub(crate) fn timelines(state: &State, name: &ServerName) -> Vec<Timeline> {
-    replay(state, &Obstacles::new(state), name, &state.ledger().collect::<Vec<_>>())
+    replay(state, &Obstacles::new(state), name, &state.event_history().collect::<Vec<_>>())
 }
 
 /// Returns the incidents of all servers. Each server replays only its own events and those of its machines.
 pub(crate) fn all_timelines(state: &State) -> Vec<Timeline> {
     let (mut by_server, mut by_machine) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
-    for recorded in state.ledger() {
+    for recorded in state.event_history() {
         if recorded.event.kind() == "server" {
             by_server.entry(recorded.event.subject()).or_default().push(recorded);
         } else if let Some(machine) = machine_of(&recorded.event) {

@@ -79,7 +79,7 @@ pub(crate) async fn survey(
     let candidates: Vec<_> = candidates.collect();
     let queries = candidates.iter().take(QUERIED_MACHINES_MAX).map(async |(machine, stored)| {
         stored.session?;
-        let found = api.replica.told((*machine).clone(), AgentQueryKind::Unit(unit.clone())).await?;
+        let found = api.replica.query_agent((*machine).clone(), AgentQueryKind::Unit(unit.clone())).await?;
         let setup = AgentQueryKind::UnitSetup { unit: unit.clone(), mounts: spec.mounts.clone() };
         Some((found, query_if_supported(api, state, machine, setup).await))
     });
@@ -114,10 +114,10 @@ pub(super) async fn query_if_supported(
     if state.feature_level() < SHARED_HOSTS {
         return None;
     }
-    let AgentQueryResult::Lines(_) = api.replica.told(machine.clone(), AgentQueryKind::level()).await? else {
+    let AgentQueryResult::Lines(_) = api.replica.query_agent(machine.clone(), AgentQueryKind::level()).await? else {
         return None;
     };
-    api.replica.told(machine.clone(), query).await
+    api.replica.query_agent(machine.clone(), query).await
 }
 
 fn list(machines: &[MachineName]) -> String {

@@ -116,7 +116,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         pid,
         since: assignment.map(|assignment| assignment.at.into()),
         restarts: assignment.map_or(0, |assignment| assignment.restarts),
-        heir: server.heir().map(heir),
+        heir: server.failover_target().map(failover_target),
         standbys: super::standby::results(state, CheckKind::Standby, name),
         preferences: super::standby::results(state, CheckKind::Preference, name),
         failures: server.failures.iter().map(failure).collect(),
@@ -140,7 +140,7 @@ pub(crate) fn readiness(readiness: &Readiness) -> (&'static str, Option<String>)
     }
 }
 
-fn heir(heir: &FailoverTarget) -> model::Heir {
+fn failover_target(heir: &FailoverTarget) -> model::Heir {
     let (readiness_name, lacking) = readiness(&heir.readiness);
     model::Heir { machine: heir.machine.to_string(), readiness: readiness_name.to_owned(), lacking }
 }

@@ -69,7 +69,7 @@ pub(crate) fn explain(name: &ServiceName, state: &State) -> Option<Explanation> 
 
 /// Returns why the previous activation ended, if the event history still has it.
 fn last_end(state: &State, name: &ServiceName, service: &Service) -> Option<String> {
-    state.ledger().rev().take_while(|recorded| recorded.revision > service.created).find_map(|recorded| {
+    state.event_history().rev().take_while(|recorded| recorded.revision > service.created).find_map(|recorded| {
         let Event::Service(event) = &recorded.event else { return None };
         let (ServiceChange::Inactive(reason), Some((host, _))) = (&event.change, &event.host) else { return None };
         (event.service == *name).then(|| format!("it left {host} at {}: {reason}", Time::from(recorded.at)))

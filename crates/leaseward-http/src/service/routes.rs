@@ -168,7 +168,7 @@ async fn history(
 ) -> Result<At<Json<EventList>>, Fault> {
     let service: ServiceName = name(&service)?;
     let state = api.read(&fresh).await?;
-    let own = state.ledger().filter(|it| matches!(&it.event, Event::Service(event) if event.service == service));
+    let own = state.event_history().filter(|it| matches!(&it.event, Event::Service(event) if event.service == service));
     let items: Vec<_> = own.map(|recorded| describe_in(&state, recorded)).collect();
     if items.is_empty() && state.service(&service).is_none() {
         return Err(not_found("service", &service));

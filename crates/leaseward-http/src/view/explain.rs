@@ -30,7 +30,7 @@ pub(crate) fn begin(state: &State, kind: &str, name: &str, sentence: String) -> 
         _ => event.kind() == kind && event.subject() == name,
     };
     let mut events: Vec<_> = state
-        .ledger()
+        .event_history()
         .rev()
         .filter(|recorded| concerns(&recorded.event))
         .take(EXPLAINED_EVENTS)

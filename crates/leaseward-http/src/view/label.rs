@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_failover::predict::foresee;
+use leaseward_failover::predict::predict;
 use leaseward_state::label::LabelChange;
 use leaseward_state::{Command, MachineName, State};
 use serde_json::{Value, json};
@@ -87,7 +87,7 @@ pub(crate) fn moves(state: &State, command: &Command) -> Vec<String> {
     if state.servers().all(|(_, server)| server.spec.labels.is_empty()) {
         return Vec::new();
     }
-    let mut predictions = foresee(state, command).unwrap_or_default();
+    let mut predictions = predict(state, command).unwrap_or_default();
     predictions.retain(|it| it.from.is_some() && (it.to != it.from || it.why_not.is_some()));
     prediction(state, String::new(), &predictions).servers.into_iter().map(|it| it.sentence).collect()
 }

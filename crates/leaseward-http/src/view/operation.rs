@@ -232,7 +232,7 @@ pub(crate) fn is_in_progress(state: &State, id: Revision) -> bool {
 pub(crate) fn ids(state: &State) -> impl Iterator<Item = Revision> {
     let mut last = Revision(0);
     state
-        .ledger()
+        .event_history()
         .filter(|it| Action::from_event(&it.event).is_some() || instances::request(state, &it.event).is_some())
         .filter_map(move |recorded| {
             let is_new = recorded.revision != last;

@@ -24,7 +24,7 @@ pub(crate) struct Position<'a> {
 impl<'a> Position<'a> {
     /// Returns the position before the oldest kept event, which may be later than the server's assignment.
     pub(crate) fn initial(state: &'a State, name: &ServerName) -> Self {
-        Self::before(state, name, state.ledger())
+        Self::before(state, name, state.event_history())
     }
 
     /// Does the same with a part of the history that has all of the server's events.
@@ -58,7 +58,7 @@ impl<'a> Position<'a> {
     /// Returns the position directly after an entry.
     pub(crate) fn after(state: &'a State, name: &ServerName, revision: Revision) -> Self {
         let mut position = Self::initial(state, name);
-        for recorded in state.ledger().take_while(|recorded| recorded.revision <= revision) {
+        for recorded in state.event_history().take_while(|recorded| recorded.revision <= revision) {
             position.advance(name, &recorded.event);
         }
         position
@@ -113,7 +113,10 @@ mod tests {
                 let (revision, at, elapsed) = (state.revision().next(), UnixMillis(at), ClusterMillis(elapsed));
                 state.apply(&Entry { revision, term, at, elapsed, request: command.into() });
             }
-            assert_eq!(steady_time(&state, Revision(1), state.ledger().next_back().unwrap()), UnixMillis(expected));
+            assert_eq!(
+                steady_time(&state, Revision(1), state.event_history().next_back().unwrap()),
+                UnixMillis(expected)
+            );
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Renders the planner's predictions for dry runs and what-if queries.
 
-use leaseward_failover::predict::{Foreseen, last_stop_ms};
+use leaseward_failover::predict::{Prediction as ServerPrediction, last_stop_ms};
 use leaseward_state::State;
 use leaseward_state::internal::timed_spec;
 
 use crate::model::{Duration, Predicted, Prediction};
 
 /// Returns a prediction as the API shows it.
-pub(crate) fn prediction(state: &State, event: String, predictions: &[Foreseen]) -> Prediction {
+pub(crate) fn prediction(state: &State, event: String, predictions: &[ServerPrediction]) -> Prediction {
     let servers: Vec<Predicted> = predictions.iter().map(|change| predicted(state, change)).collect();
     let unplaced = predictions.iter().filter(|change| change.to.is_none() && change.why_not.is_some()).count();
     let moved = predictions
@@ -37,19 +37,19 @@ pub(crate) fn prediction(state: &State, event: String, predictions: &[Foreseen])
 }
 
 /// Whether a server would stay on a machine that it should leave.
-fn is_stuck(change: &Foreseen) -> bool {
+fn is_stuck(change: &ServerPrediction) -> bool {
     change.to.is_some() && change.why_not.is_some()
 }
 
 /// Returns whether the wait is only the time limit of a stop, because the server's history has none.
-fn is_stop_unknown(state: &State, change: &Foreseen) -> bool {
+fn is_stop_unknown(state: &State, change: &ServerPrediction) -> bool {
     let name = &change.server;
     let limit = state.server(name).map(|server| timed_spec(state, name, server).stop_grace_ms).filter(|ms| *ms > 0);
     limit.is_some() && change.wait_ms == limit && last_stop_ms(state, name).is_none()
 }
 
-fn predicted(state: &State, change: &Foreseen) -> Predicted {
-    let Foreseen { server, from, to, wait_ms, start_ms, why_not } = change;
+fn predicted(state: &State, change: &ServerPrediction) -> Predicted {
+    let ServerPrediction { server, from, to, wait_ms, start_ms, why_not } = change;
     let (wait, start) = (wait_ms.map(Duration::from_millis), start_ms.map(Duration::from_millis));
     let transition = match (from, to) {
         (_, Some(to)) if is_stuck(change) => format!("{server} stays on {to}"),

@@ -1,6 +1,6 @@
 //! Tests event streams and long polls.
 
-use leaseward_http::limits::STREAM_LOOK_EACH;
+use leaseward_http::limits::STREAM_CHECK_INTERVAL;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
@@ -195,7 +195,7 @@ async fn isolated_node_does_not_appear_idle() {
         assert_eq!(stream.status(), 200);
         timeout(WAIT_MAX, stream.text()).await.expect("the stream ends").unwrap();
     }
-    timeout(2 * STREAM_LOOK_EACH, unbounded.text()).await.expect_err("the stream stays open");
+    timeout(2 * STREAM_CHECK_INTERVAL, unbounded.text()).await.expect_err("the stream stays open");
     let metrics = at("/metrics").send().await.unwrap().text().await.unwrap();
     assert!(metrics.contains("_is_leader 0\n") && metrics.contains("_has_leader 0\n"), "{metrics}");
 }

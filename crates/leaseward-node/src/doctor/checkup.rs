@@ -27,10 +27,13 @@ use crate::limits::{
 use crate::os::clock::BootInstant;
 use crate::os::watchdog::{self, WatchdogInfo};
 
+#[doc(hidden)]
+pub use inspect as look;
+
 /// Checks this machine. Blocks for at most a few seconds on a slow disk. Writes a few files in `data`, and removes
 /// them. `watchdog` is the device that an agent would use.
 #[must_use]
-pub fn look(data: &Path, watchdog: Option<&Path>) -> Vec<Finding> {
+pub fn inspect(data: &Path, watchdog: Option<&Path>) -> Vec<Finding> {
     let privileges = fence::privileges(true);
     let mut findings = vec![clocks(), host::clock_sync(), host::system_calls(true)];
     findings.extend(disk(data));
@@ -233,7 +236,7 @@ pub fn watchdog_at(device: Option<&Path>) -> Finding {
         return ok(NAME, "not measured: no device given (--watchdog DEVICE, or machine.watchdog in --config)");
     };
     let advice = "load a watchdog driver and give this user exclusive write access to the device; see LW0343";
-    match watchdog::look(device) {
+    match watchdog::inspect(device) {
         Ok(info) if info.is_taken || !info.is_device => {
             bad(NAME, State::Warning, watchdog_words(device, &info), advice)
         }
@@ -289,11 +292,11 @@ mod tests {
     #[test]
     fn missing_directory_fails_and_checkup_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
-        let findings = look(&dir.path().join("none"), None);
+        let findings = inspect(&dir.path().join("none"), None);
         let data = findings.iter().find(|finding| finding.name == "data").unwrap();
         assert!(data.state == State::Failed && data.advice.contains("--data"), "{data:?}");
         assert!(!findings.iter().any(|finding| finding.name == "fdatasync"));
-        let findings = look(dir.path(), None);
+        let findings = inspect(dir.path(), None);
         for name in [
             "clocks",
             "data",

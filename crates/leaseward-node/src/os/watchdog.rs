@@ -54,12 +54,15 @@ pub struct WatchdogInfo {
 #[doc(hidden)]
 pub use WatchdogInfo as Seen;
 
+#[doc(hidden)]
+pub use inspect as look;
+
 /// Inspects a watchdog without opening it. Opening arms a watchdog, and many can never be disarmed again. So this reads
 /// only the device's permissions and its attributes in `sysfs`.
 ///
 /// # Errors
 /// Why an agent run by this user could not use it; [`io::ErrorKind::InvalidInput`] if it is no watchdog.
-pub fn look(path: &Path) -> io::Result<WatchdogInfo> {
+pub fn inspect(path: &Path) -> io::Result<WatchdogInfo> {
     let metadata = std::fs::metadata(path)?;
     if !metadata.file_type().is_char_device() {
         OpenOptions::new().append(true).open(path)?;

@@ -11,7 +11,7 @@ use leaseward_state::server::{FenceLevel, FloatingAddress, HookStep};
 use super::{DeadlineWatch, Failure, ServerResources};
 use crate::address::AddressError;
 use crate::hook::outcome::HookOutcome;
-use crate::limits::{ADDRESS_PATIENCE, ADDRESSES_PROBED_MAX};
+use crate::limits::{ADDRESS_CONFLICT_TIMEOUT, ADDRESSES_PROBED_MAX};
 use crate::os::clock::BootInstant;
 
 impl ServerResources {
@@ -39,7 +39,7 @@ impl ServerResources {
     }
 
     /// Claims one address. If the deadline passes during the wait for a former owner, but has been extended meanwhile,
-    /// the claim is retried within [`ADDRESS_PATIENCE`].
+    /// the claim is retried within [`ADDRESS_CONFLICT_TIMEOUT`].
     async fn claim_address(
         &self,
         server: &ServerName,
@@ -47,7 +47,7 @@ impl ServerResources {
         until: &DeadlineWatch,
     ) -> Result<(), Failure> {
         let address = fenced(address, self.spec.requires_fence);
-        let retry_until = BootInstant::now() + ADDRESS_PATIENCE;
+        let retry_until = BootInstant::now() + ADDRESS_CONFLICT_TIMEOUT;
         loop {
             let deadline = *until.borrow();
             let time_limit = retry_until.saturating_since(BootInstant::now());

@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 use super::{NodeConfig, NodeEventKind, Phase, ServerReport, Started, StopMode};
 use crate::error::Error;
 use crate::hook::outcome::HookOutcome;
-use crate::limits::WATCHDOG_PATIENCE;
+use crate::limits::WATCHDOG_GRACE;
 use crate::os::clock::BootInstant;
 use crate::os::file_limit;
 use crate::os::process::Pidfd;
@@ -225,7 +225,7 @@ impl Entry {
             State::Waiting => !resources::has_resources(&self.spec, self.unit.as_deref()),
             State::Launching | State::Running { .. } | State::Dying | State::Ending { .. } => false,
         };
-        !is_released && now.saturating_since(self.deadline) > WATCHDOG_PATIENCE
+        !is_released && now.saturating_since(self.deadline) > WATCHDOG_GRACE
     }
 
     /// Returns whether the current run is being stopped, for any reason.

@@ -13,7 +13,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::limits::{LOG_BYTES_MAX, LOG_LOOK_EACH};
+use crate::limits::{LOG_BYTES_MAX, LOG_CHECK_INTERVAL};
 
 /// Disk space is freed in multiples of this size.
 const BLOCK: u64 = 4096;
@@ -21,7 +21,7 @@ const BLOCK: u64 = 4096;
 /// Trims every log in a directory periodically, until it is cancelled.
 pub(crate) async fn run(dir: PathBuf) {
     loop {
-        sleep(LOG_LOOK_EACH).await;
+        sleep(LOG_CHECK_INTERVAL).await;
         let dir = dir.clone();
         if let Ok(Err(error)) = spawn_blocking(move || trim_all(&dir)).await {
             warn!(%error, "failed to trim the server logs");

@@ -57,11 +57,11 @@ impl Supervisor {
 
     /// Probes the addresses of a server that may fail over to this machine, until it is cancelled. Once their owner has
     /// stopped responding, they can be claimed without another probe.
-    pub async fn keep_an_eye_on(&self, spec: &ServerSpec) {
+    pub async fn monitor_for_failover(&self, spec: &ServerSpec) {
         let mut probes = TaskSet::new();
         for address in spec.addresses.clone() {
             let addresses = self.addresses.clone();
-            probes.spawn(async move { addresses.keep_an_eye_on(&address).await });
+            probes.spawn(async move { addresses.monitor_for_failover(&address).await });
         }
         while probes.join_next().await.is_some() {}
     }

@@ -18,7 +18,7 @@ use tokio::process::Command;
 use tokio::sync::{Mutex, Semaphore};
 use tracing::warn;
 
-use crate::limits::{BEGINNING_MAX, PID_FILE_POLL, STATUS_LINE_BYTES_MAX};
+use crate::limits::{BLOCKED_SPAWNS_MAX, PID_FILE_POLL, STATUS_LINE_BYTES_MAX};
 use crate::os::family;
 use crate::os::kernel;
 use crate::os::process::ProcessId;
@@ -82,8 +82,12 @@ impl Prober {
             ServerKind::Forking { .. } | ServerKind::Ocf(_) => Some(CheckContext::Server),
             ServerKind::ResourcesOnly => Some(CheckContext::Host),
         };
-        let host =
-            HostContext { order, spec, login: OnceLock::new(), spawn_permits: Arc::new(Semaphore::new(BEGINNING_MAX)) };
+        let host = HostContext {
+            order,
+            spec,
+            login: OnceLock::new(),
+            spawn_permits: Arc::new(Semaphore::new(BLOCKED_SPAWNS_MAX)),
+        };
         Self {
             server,
             host: Arc::new(host),

@@ -14,7 +14,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::limits::{HELLO_TIMEOUT, SPEAK_EACH, UPLOAD_BYTES_PER_SECOND_MIN};
+use crate::limits::{HELLO_TIMEOUT, PEER_PING_INTERVAL, UPLOAD_BYTES_PER_SECOND_MIN};
 use crate::net::connector::Connector;
 use crate::net::frame::{self, FrameError};
 use crate::net::outbox::{Outbox, outbox};
@@ -421,7 +421,7 @@ const MEASURED_PING_ID: u64 = u64::MAX;
 
 /// Sends periodic pings, which show the peer that this process is alive.
 async fn send_pings(frames: Outbox, kind: crate::codec::Kind, path: Path) {
-    let mut ticker = interval(SPEAK_EACH);
+    let mut ticker = interval(PEER_PING_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;

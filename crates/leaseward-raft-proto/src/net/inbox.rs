@@ -5,7 +5,7 @@
 //!   budget.
 //! - Nodes share no budget with clients, so clients never delay an election or replication.
 //! - Small client requests have their own budget, so a renewal never waits for an upload.
-//! - A client that holds budget and sends nothing is disconnected after [`QUESTION_STALLED_MAX`].
+//! - A client that holds budget and sends nothing is disconnected after [`REQUEST_STALL_TIMEOUT`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::limits::{
-    CLIENT_READS_MAX, CLIENTS_LARGE_QUESTIONS_BYTES_MAX, CLIENTS_MAX, CLIENTS_SMALL_QUESTIONS_BYTES_MAX,
-    QUESTION_STALLED_MAX, QUESTIONS_BYTES_MAX, SMALL_QUESTION_BYTES_MAX,
+    CLIENT_READS_MAX, CLIENTS_LARGE_REQUESTS_BYTES_MAX, CLIENTS_MAX, CLIENTS_SMALL_REQUESTS_BYTES_MAX,
+    REQUEST_STALL_TIMEOUT, REQUESTS_BYTES_MAX, SMALL_REQUEST_BYTES_MAX,
 };
 use crate::net::throttle::Throttle;
 
@@ -39,8 +39,8 @@ impl ClientBudget {
     pub(crate) fn new(clients: usize) -> Self {
         Self {
             connections: Arc::new(Semaphore::new(clients)),
-            small: Arc::new(Semaphore::new(CLIENTS_SMALL_QUESTIONS_BYTES_MAX)),
-            large: Arc::new(Semaphore::new(CLIENTS_LARGE_QUESTIONS_BYTES_MAX)),
+            small: Arc::new(Semaphore::new(CLIENTS_SMALL_REQUESTS_BYTES_MAX)),
+            large: Arc::new(Semaphore::new(CLIENTS_LARGE_REQUESTS_BYTES_MAX)),
             reads: Arc::new(Semaphore::new(CLIENT_READS_MAX)),
             requests: Arc::default(),
         }
@@ -80,18 +80,18 @@ impl Inbox {
 
     /// Returns the budget of a node's connection.
     pub(crate) fn for_node() -> Self {
-        Self { own: Arc::new(Semaphore::new(QUESTIONS_BYTES_MAX)), common: None }
+        Self { own: Arc::new(Semaphore::new(REQUESTS_BYTES_MAX)), common: None }
     }
 
     /// Waits until the budget admits a request of this size. A request larger than the whole budget runs alone.
     pub(crate) async fn reserve(&self, bytes: usize) -> RequestPermit {
-        let own = take(&self.own, bytes, QUESTIONS_BYTES_MAX).await;
+        let own = take(&self.own, bytes, REQUESTS_BYTES_MAX).await;
         // Take the shared budget last, so that no connection holds it while waiting for its own.
         let common = match &self.common {
-            Some(common) if bytes <= SMALL_QUESTION_BYTES_MAX => {
-                Some(take(&common.small, bytes, CLIENTS_SMALL_QUESTIONS_BYTES_MAX).await)
+            Some(common) if bytes <= SMALL_REQUEST_BYTES_MAX => {
+                Some(take(&common.small, bytes, CLIENTS_SMALL_REQUESTS_BYTES_MAX).await)
             }
-            Some(common) => Some(take(&common.large, bytes, CLIENTS_LARGE_QUESTIONS_BYTES_MAX).await),
+            Some(common) => Some(take(&common.large, bytes, CLIENTS_LARGE_REQUESTS_BYTES_MAX).await),
             None => None,
         };
         RequestPermit { _own: own, _common: common }
@@ -99,7 +99,7 @@ impl Inbox {
 
     /// Returns for how long a sender may stall within a request before it is disconnected.
     pub(crate) fn stall_timeout(&self) -> Option<Duration> {
-        self.common.is_some().then_some(QUESTION_STALLED_MAX)
+        self.common.is_some().then_some(REQUEST_STALL_TIMEOUT)
     }
 }
 
@@ -126,27 +126,27 @@ mod tests {
         let common = ClientBudget::default();
         let first = Inbox::for_client(common.clone());
         let mut held = vec![fill(&first, LARGE)];
-        assert_eq!(held[0].len(), QUESTIONS_BYTES_MAX / LARGE);
+        assert_eq!(held[0].len(), REQUESTS_BYTES_MAX / LARGE);
         assert!(first.reserve(1).now_or_never().is_none(), "the connection's own budget is exhausted");
         // More clients than the shared budget admits.
         held.extend((0..4).map(|_| fill(&Inbox::for_client(common.clone()), LARGE)));
-        assert_eq!(held.iter().map(Vec::len).sum::<usize>(), CLIENTS_LARGE_QUESTIONS_BYTES_MAX / LARGE);
+        assert_eq!(held.iter().map(Vec::len).sum::<usize>(), CLIENTS_LARGE_REQUESTS_BYTES_MAX / LARGE);
         let late = Inbox::for_client(common.clone());
-        assert!(late.reserve(SMALL_QUESTION_BYTES_MAX).now_or_never().is_some(), "a renewal waits for uploads");
-        assert_eq!(fill(&Inbox::for_node(), LARGE).len(), QUESTIONS_BYTES_MAX / LARGE, "a node waits for clients");
+        assert!(late.reserve(SMALL_REQUEST_BYTES_MAX).now_or_never().is_some(), "a renewal waits for uploads");
+        assert_eq!(fill(&Inbox::for_node(), LARGE).len(), REQUESTS_BYTES_MAX / LARGE, "a node waits for clients");
         held.swap_remove(0);
         assert!(late.reserve(LARGE).now_or_never().is_some(), "the budget is released");
         // A request larger than the whole budget runs alone, and does not wait forever.
         drop(held);
-        assert!(late.reserve(QUESTIONS_BYTES_MAX + 1).now_or_never().is_some());
+        assert!(late.reserve(REQUESTS_BYTES_MAX + 1).now_or_never().is_some());
     }
 
     #[test]
     fn small_requests_of_all_clients_are_bounded_too() {
         let common = ClientBudget::default();
         // More clients than the shared budget admits.
-        let fill_client = |_| fill(&Inbox::for_client(common.clone()), SMALL_QUESTION_BYTES_MAX);
+        let fill_client = |_| fill(&Inbox::for_client(common.clone()), SMALL_REQUEST_BYTES_MAX);
         let held: Vec<_> = (0..4).flat_map(fill_client).collect();
-        assert_eq!(held.len(), CLIENTS_SMALL_QUESTIONS_BYTES_MAX / SMALL_QUESTION_BYTES_MAX);
+        assert_eq!(held.len(), CLIENTS_SMALL_REQUESTS_BYTES_MAX / SMALL_REQUEST_BYTES_MAX);
     }
 }

@@ -10,7 +10,7 @@ use leaseward_state::Code;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::limits::ANNOUNCE_EACH;
+use crate::limits::ADDRESS_ANNOUNCE_INTERVAL;
 use crate::net::connection::{CallError, Connection, ConnectionGroup};
 use crate::net::connector::Connector;
 use crate::net::executor::Executors;
@@ -113,7 +113,7 @@ impl Links {
     /// Connects to this node at `address` for the next few seconds, whatever address callers give.
     #[doc(hidden)]
     pub fn redirect(&self, node: NodeId, address: String) {
-        let until = Instant::now() + ANNOUNCE_EACH * 5;
+        let until = Instant::now() + ADDRESS_ANNOUNCE_INTERVAL * 5;
         self.shared.announced.lock().expect("lock is not poisoned").insert(node, (address, until));
     }
 

@@ -16,7 +16,7 @@ use tracing::{debug, warn};
 use self::admission::{Admission, refuse_oversized};
 use crate::codec::{self, Kind};
 use crate::limits::{
-    CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, IDLE_TIMEOUT, REQUESTS_PER_CONNECTION_MAX,
+    CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_REQUESTS_MAX, HELLO_TIMEOUT, IDLE_TIMEOUT, REQUESTS_PER_CONNECTION_MAX,
 };
 use crate::net::caller::{self, Caller, Credential};
 use crate::net::executor::{Executor, Executors};
@@ -260,7 +260,7 @@ async fn exchange<S: Serve>(
     tasks.spawn(async move { writer.write(pin!(queue.write_to(write))).await });
 
     let request_slots = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
-    let content = Arc::new(Semaphore::new(CONTENT_ANSWERS_MAX));
+    let content = Arc::new(Semaphore::new(CONTENT_REQUESTS_MAX));
     loop {
         // Backpressure: a caller that sends faster than this node responds waits in its own socket.
         let permit = Arc::clone(&request_slots).acquire_owned().await.expect("the semaphore is never closed");
@@ -340,7 +340,7 @@ mod tests {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::limits::{FRAMES_WAITING_BYTES_MAX, QUESTION_STALLED_MAX, QUESTIONS_BYTES_MAX};
+    use crate::limits::{FRAMES_WAITING_BYTES_MAX, REQUEST_STALL_TIMEOUT, REQUESTS_BYTES_MAX};
     use crate::net::wire::{PROTOCOL, Purpose};
 
     const BLOB: usize = 4 << 20;
@@ -466,7 +466,7 @@ mod tests {
         });
         sleep(Duration::from_secs(1)).await;
         let started = serve.started.load(Ordering::Relaxed);
-        assert!((1..=QUESTIONS_BYTES_MAX / BLOB).contains(&started), "{started} requests of {BLOB} bytes are held");
+        assert!((1..=REQUESTS_BYTES_MAX / BLOB).contains(&started), "{started} requests of {BLOB} bytes are held");
         let (mut other, _also) = client(&serve, &common).await;
         frame::write(&mut other, kind, &(1_u64, RpcRequest::Ping)).await.expect("sent");
         assert_eq!(
@@ -513,7 +513,7 @@ mod tests {
             frame::bytes(kind, &(1_u64, RpcRequest::PutBlobs(vec![(Digest([1; 32]), vec![7; 100])]))).expect("small");
         let (mut slow, _served) = client(&serve, &common).await;
         for byte in &request {
-            sleep(QUESTION_STALLED_MAX / 2).await;
+            sleep(REQUEST_STALL_TIMEOUT / 2).await;
             slow.write_all(&[*byte]).await.expect("read");
         }
         assert_eq!(
@@ -522,9 +522,9 @@ mod tests {
         );
         let (mut silent, cut_off) = client(&serve, &common).await;
         // Before it starts a request, a client may be silent for any length of time.
-        sleep(QUESTION_STALLED_MAX * 3).await;
+        sleep(REQUEST_STALL_TIMEOUT * 3).await;
         silent.write_all(&request[..request.len() - 1]).await.expect("read");
-        sleep(QUESTION_STALLED_MAX * 2).await;
+        sleep(REQUEST_STALL_TIMEOUT * 2).await;
         assert!(cut_off.is_finished(), "the stalled request still holds its budget");
         cut_off.await.expect("it does not panic").expect_err("in the middle of a request");
     }
@@ -540,7 +540,7 @@ mod tests {
         }
         sleep(Duration::from_secs(1)).await;
         let started = serve.started.load(Ordering::Relaxed);
-        let bound = FRAMES_WAITING_BYTES_MAX / BLOB + CONTENT_ANSWERS_MAX;
+        let bound = FRAMES_WAITING_BYTES_MAX / BLOB + CONTENT_REQUESTS_MAX;
         assert!(
             (1..=bound).contains(&started),
             "{started} responses of {BLOB} bytes are held for a client that does not read"

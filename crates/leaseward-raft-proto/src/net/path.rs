@@ -115,7 +115,7 @@ impl Path {
     #[cfg(feature = "server")]
     pub(super) fn is_responsive(&self) -> bool {
         let returned = self.samples().ping_returned;
-        returned.is_some_and(|at| at.elapsed() < 3 * crate::limits::SPEAK_EACH + self.allowance())
+        returned.is_some_and(|at| at.elapsed() < 3 * crate::limits::PEER_PING_INTERVAL + self.allowance())
     }
 
     /// Records a request that the connection carries, in either direction.

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{sleep, timeout};
 
-use crate::limits::{QUIET_BEFORE_ASKING, SENT_AT_LEAST_PER_MILLI, SILENT_AFTER};
+use crate::limits::{PING_AFTER_IDLE, SEND_BYTES_PER_MS_MIN, SILENT_AFTER};
 
 /// Counts received bytes. Clones share the counter.
 #[derive(Debug, Clone, Default)]
@@ -33,10 +33,10 @@ impl BytesReceived {
     /// Completes once nothing has arrived for a while, not even after a ping. `ping` sends the ping, and returns on its
     /// response or its timeout. `sent` bytes are queued ahead of it. Cancel safe.
     pub(crate) async fn silence<F: Future<Output = ()>>(&self, sent: usize, ping: impl Fn(Duration) -> F) {
-        let time_limit = SILENT_AFTER + Duration::from_millis(sent as u64 / SENT_AT_LEAST_PER_MILLI);
+        let time_limit = SILENT_AFTER + Duration::from_millis(sent as u64 / SEND_BYTES_PER_MS_MIN);
         loop {
             let before = self.bytes();
-            sleep(QUIET_BEFORE_ASKING).await;
+            sleep(PING_AFTER_IDLE).await;
             if self.bytes() != before {
                 continue;
             }
@@ -141,7 +141,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unresponsive_peer_is_silent_after_a_second() {
         let after = time_to_silence(0, async |_| (), ignore_ping).await.unwrap();
-        assert_eq!(after, QUIET_BEFORE_ASKING + SILENT_AFTER);
+        assert_eq!(after, PING_AFTER_IDLE + SILENT_AFTER);
         assert!(after <= Duration::from_secs(1));
         let after_large_request = time_to_silence(1 << 20, async |_| (), ignore_ping).await.unwrap();
         assert!(after_large_request > after + Duration::from_secs(8), "it was not sent before that");

@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::limits::{
-    ACCEPT_BACKLOG, CONNECT_TIMEOUT, CONNECT_WAIT, KEEPALIVE_EACH, KEEPALIVE_LOOKS, UNACKNOWLEDGED_MAX,
+    ACCEPT_BACKLOG, CONNECT_TIMEOUT, CONNECT_WAIT, TCP_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_PROBES, UNACKNOWLEDGED_MAX,
 };
 use crate::net::path::Path;
 use crate::net::resolver::resolve;
@@ -222,9 +222,9 @@ impl Accepted {
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEPALIVE_EACH)?;
-    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_EACH)?;
-    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_LOOKS)?;
+    sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, TCP_KEEPALIVE_PROBES)?;
     sockopt::set_tcp_user_timeout(stream, UNACKNOWLEDGED_MAX.as_millis() as u32)?;
     Ok(())
 }

@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::consensus::log_store::LogStore;
 use crate::consensus::peer_acks::PeerTracker;
-use crate::limits::{CONFIRM_TIMEOUT, RENEWALS_WAITING_MAX, RENEWED_NAMED_MAX};
+use crate::limits::{CONFIRM_TIMEOUT, RENEWALS_WAITING_MAX, ROUND_SESSIONS_MAX};
 use crate::net::links::Links;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::stored::{Membership, Vote};
@@ -107,7 +107,7 @@ async fn run(rounds: Rounds, mut queue: mpsc::Receiver<Waiter>) {
 /// Returns the sessions with pending renewals; `None` if there are too many to list.
 fn renewed_by(waiting: &[Waiter]) -> Option<Vec<SessionId>> {
     let total: usize = waiting.iter().map(|waiter| waiter.renewed.len()).sum();
-    (total <= RENEWED_NAMED_MAX).then(|| waiting.iter().flat_map(|waiter| waiter.renewed.iter().copied()).collect())
+    (total <= ROUND_SESSIONS_MAX).then(|| waiting.iter().flat_map(|waiter| waiter.renewed.iter().copied()).collect())
 }
 
 impl Rounds {

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use leaseward_state::{SessionId, Term};
 
-use crate::limits::WORDS_NAMED_MAX;
+use crate::limits::TRACKED_SESSIONS_MAX;
 use crate::net::wire::LeaderAckAges;
 use crate::runtime::clock::{GrantClock, KernelClock, Reading};
 use crate::stored::{Entry, Payload};
@@ -59,7 +59,7 @@ impl AckTimes {
             let at = self.sessions.entry(*session).or_insert(self.others);
             *at = at.max(now);
         }
-        if self.sessions.len() > WORDS_NAMED_MAX {
+        if self.sessions.len() > TRACKED_SESSIONS_MAX {
             self.untrack_older_half();
         }
     }
@@ -400,13 +400,13 @@ mod tests {
     #[test]
     fn tracked_sessions_are_bounded_and_no_ack_time_decreases() {
         let (clock, last_ack) = process();
-        let all: Vec<SessionId> = (1..=WORDS_NAMED_MAX as u64 + 1).map(SessionId).collect();
+        let all: Vec<SessionId> = (1..=TRACKED_SESSIONS_MAX as u64 + 1).map(SessionId).collect();
         for session in &all {
             clock.set(1_000 + session.0);
             last_ack.give(Some(&[*session]));
         }
         let acks = last_ack.lock().clone();
-        assert!(acks.sessions.len() <= WORDS_NAMED_MAX / 2 + 1, "{}", acks.sessions.len());
+        assert!(acks.sessions.len() <= TRACKED_SESSIONS_MAX / 2 + 1, "{}", acks.sessions.len());
         for session in &all {
             assert!(acks.of(*session).raw >= at(1_000 + session.0).raw, "{session}");
         }

@@ -23,14 +23,14 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::codec::{self, CodecError, Kind};
-use crate::limits::{ON_ITS_WAY_MAX, RECALL_BYTES_MAX, SILENT_MAX, SPEAK_EACH};
+use crate::limits::{IN_TRANSIT_MAX, PEER_ACKS_BYTES_MAX, PEER_PING_INTERVAL, SILENT_MAX};
 use crate::storage::identity::write_durably;
 use crate::types::{NodeId, Raft};
 
 #[doc(hidden)]
 pub use self::{PeerTracker as Memory, StoredPeerAcks as Remembered};
 
-const PEER_ACKS: Kind = Kind { name: "recall", code: 0x11, version: 1, max: RECALL_BYTES_MAX };
+const PEER_ACKS: Kind = Kind { name: "recall", code: 0x11, version: 1, max: PEER_ACKS_BYTES_MAX };
 
 /// The file in the data directory.
 const FILE: &str = "recall";
@@ -103,7 +103,7 @@ impl PeerProcess {
     fn record_message(&mut self, now: Instant) {
         self.last_message = now;
         if let Some(challenge) = &mut self.challenge
-            && now >= challenge.since + ON_ITS_WAY_MAX
+            && now >= challenge.since + IN_TRANSIT_MAX
         {
             challenge.responded.get_or_insert(now);
         }
@@ -119,7 +119,7 @@ impl PeerProcess {
             self.challenge = Some(Challenge { by: other, since: now, responded: None });
         }
         let responded = self.challenge.as_ref().and_then(|challenge| challenge.responded);
-        responded.filter(|first| self.last_message >= *first + SPEAK_EACH / 2).map(|_| true)
+        responded.filter(|first| self.last_message >= *first + PEER_PING_INTERVAL / 2).map(|_| true)
     }
 }
 
@@ -219,7 +219,7 @@ impl PeerTracker {
     }
 
     /// Records a message from a process. Returns false if another process has replaced it.
-    pub fn hear(&self, node: NodeId, instance: u128, now: Instant) -> bool {
+    pub fn record_message(&self, node: NodeId, instance: u128, now: Instant) -> bool {
         let mut processes = self.processes.lock().expect("lock is not poisoned");
         let process = processes.get_mut(&node).filter(|process| process.instance == instance);
         process.map(|process| process.record_message(now)).is_some()
@@ -259,11 +259,14 @@ mod tests {
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None });
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None }, "its second connection");
         assert_eq!(arrive(222, 10), Arrival::Unclear);
-        assert!(tracker.hear(3, 111, at(start, 500)), "this may have been in flight");
+        assert!(tracker.record_message(3, 111, at(start, 500)), "this may have been in flight");
         assert_eq!(arrive(222, 510), Arrival::Unclear);
-        assert!(tracker.hear(3, 111, at(start, 1_020)) && tracker.hear(3, 111, at(start, 1_021)), "a burst, read late");
+        assert!(
+            tracker.record_message(3, 111, at(start, 1_020)) && tracker.record_message(3, 111, at(start, 1_021)),
+            "a burst, read late"
+        );
         assert_eq!(arrive(222, 1_030), Arrival::Unclear);
-        assert!(tracker.hear(3, 111, at(start, 1_520)));
+        assert!(tracker.record_message(3, 111, at(start, 1_520)));
         assert_eq!(arrive(222, 1_530), Arrival::Clone);
         assert_eq!(arrive(333, 1_540), Arrival::Unclear, "a third process gets its own check");
         tracker.leave(3, 111);
@@ -283,10 +286,10 @@ mod tests {
         assert_eq!(arrive(222, 2_000), Arrival::Unclear);
         assert_eq!(arrive(222, 2_999), Arrival::Unclear);
         assert_eq!(arrive(222, 3_000), Arrival::Welcome { after: Some(111) });
-        assert!(!tracker.hear(3, 111, at(start, 3_001)), "the replaced process is rejected");
+        assert!(!tracker.record_message(3, 111, at(start, 3_001)), "the replaced process is rejected");
         tracker.leave(3, 111);
         assert_eq!(arrive(111, 3_002), Arrival::Unclear, "now this one would be the clone");
-        assert!(tracker.hear(3, 222, at(start, 4_100)) && tracker.hear(3, 222, at(start, 4_600)));
+        assert!(tracker.record_message(3, 222, at(start, 4_100)) && tracker.record_message(3, 222, at(start, 4_600)));
         assert_eq!(arrive(111, 4_601), Arrival::Clone);
     }
 

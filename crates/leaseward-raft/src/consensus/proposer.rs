@@ -24,8 +24,8 @@ use tracing::debug;
 use crate::codec;
 use crate::consensus::cluster_time::ClusterTime;
 use crate::limits::{
-    BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_LINGER, BATCHES_IN_FLIGHT_MAX, DEPOSED_ANSWERS_WITHIN,
-    PROPOSAL_WAITS_MAX, PROPOSALS_PATIENT_MAX, PROPOSALS_WAITING_MAX,
+    BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_LINGER, BATCHES_IN_FLIGHT_MAX, DEPOSED_RESULTS_TIMEOUT,
+    PROPOSAL_WAITS_MAX, PROPOSALS_WAITING_MAX, PROPOSALS_WITHOUT_TIMEOUT_MAX,
 };
 use crate::runtime::clock;
 use crate::timings::CommitTimes;
@@ -162,7 +162,7 @@ impl Queue {
                 continue;
             }
             let queue = if is_key_traffic(&next.request.command) { &self.keys } else { &self.normal };
-            if queue.len() < PROPOSALS_PATIENT_MAX || next.since.elapsed() < PROPOSAL_WAITS_MAX {
+            if queue.len() < PROPOSALS_WITHOUT_TIMEOUT_MAX || next.since.elapsed() < PROPOSAL_WAITS_MAX {
                 return Some(next);
             }
             next.respond.send(Err(overloaded())).ok();
@@ -271,7 +271,7 @@ async fn deposed(raft: &Raft) {
     if began.is_some() {
         metrics.wait_for(|now| leader_term(now) != began).await.ok();
     }
-    sleep(DEPOSED_ANSWERS_WITHIN).await;
+    sleep(DEPOSED_RESULTS_TIMEOUT).await;
 }
 
 fn send_replies(responds: Vec<Respond>, results: BatchReplies) {
@@ -312,11 +312,13 @@ mod tests {
             tokio::spawn(async move { batcher.submit(request).await })
         };
         let abandoned = submit(ordinary(0));
-        let old: Vec<_> = (0..PROPOSALS_PATIENT_MAX as u64).map(|number| submit(ordinary(1 + number))).collect();
+        let old: Vec<_> =
+            (0..PROPOSALS_WITHOUT_TIMEOUT_MAX as u64).map(|number| submit(ordinary(1 + number))).collect();
         tokio::time::sleep(Duration::from_millis(1)).await;
         abandoned.abort();
         tokio::time::sleep(PROPOSAL_WAITS_MAX).await;
-        let new: Vec<_> = (0..PROPOSALS_PATIENT_MAX as u64).map(|number| submit(ordinary(10_000 + number))).collect();
+        let new: Vec<_> =
+            (0..PROPOSALS_WITHOUT_TIMEOUT_MAX as u64).map(|number| submit(ordinary(10_000 + number))).collect();
         let report = submit(server_report());
         let expiry = submit(internal());
         tokio::time::sleep(PROPOSAL_WAITS_MAX / 2).await;

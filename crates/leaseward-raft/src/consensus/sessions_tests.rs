@@ -7,15 +7,15 @@ use leaseward_state::command::OpenMachine;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::session::Incarnation;
-use leaseward_state::{ClusterMillis, Entry, UnixMillis};
+use leaseward_state::{ClusterMillis, Command, Entry, FencingToken, LeaseName, MachineName, Request, UnixMillis};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{self, timeout};
 
-use leaseward_state::MachineName;
-
+use super::table::InheritedRenewals;
+use super::timekeeper::CLOSE_RETRY;
 use super::*;
 use crate::consensus::confirm::Waiter;
-use crate::consensus::leader_contact::LastLeaderAck;
+use crate::consensus::leader_contact::{AckTimes, LastLeaderAck};
 use crate::net::wire::LeaderAckAges;
 use crate::rules::break_rule;
 

@@ -17,7 +17,7 @@ use leaseward_state::{Code, MachineName};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::limits::{ASKED_ABOUT_WITHIN, PRINTED_WITHIN, QUESTIONS_WAITING_MAX};
+use crate::limits::{AGENT_QUERIES_MAX, AGENT_QUERY_POLL, AGENT_QUERY_TIMEOUT};
 use crate::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
 use crate::runtime::random;
 
@@ -72,8 +72,8 @@ impl AgentQueries {
         let (send, receiver) = oneshot::channel();
         {
             let mut waiting = self.waiting();
-            if waiting.len() >= QUESTIONS_WAITING_MAX {
-                let why = format!("too many agent queries are pending at this node (limit {QUESTIONS_WAITING_MAX})");
+            if waiting.len() >= AGENT_QUERIES_MAX {
+                let why = format!("too many agent queries are pending at this node (limit {AGENT_QUERIES_MAX})");
                 return Some(AgentQueryResult::Failed { code: FULL.into(), why });
             }
             let query = Some(AgentQuery { id, about: kind });
@@ -81,7 +81,7 @@ impl AgentQueries {
         }
         let _withdraw = WithdrawGuard { queries: self, id };
         self.changed.send_replace(());
-        timeout(PRINTED_WITHIN, receiver).await.ok()?.ok()
+        timeout(AGENT_QUERY_TIMEOUT, receiver).await.ok()?.ok()
     }
 
     /// Long-polls for a query to a machine. Returns `None` on timeout. Cancel safe.
@@ -100,7 +100,7 @@ impl AgentQueries {
                 }
             }
         };
-        timeout(ASKED_ABOUT_WITHIN, next_query).await.ok()?
+        timeout(AGENT_QUERY_POLL, next_query).await.ok()?
     }
 
     /// Delivers a result to its caller, if the query is still pending.
@@ -126,7 +126,7 @@ impl Drop for WithdrawGuard<'_> {
 
 /// Returns the agent's first result, even a failure. A node's overload error is returned only if no result arrives.
 pub(crate) async fn first(mut tasks: TaskSet<Option<AgentQueryResult>>) -> Option<AgentQueryResult> {
-    let until = Instant::now() + PRINTED_WITHIN;
+    let until = Instant::now() + AGENT_QUERY_TIMEOUT;
     let mut full = None;
     while let Ok(Some(received)) = timeout_at(until, tasks.join_next()).await {
         match received {
@@ -184,7 +184,7 @@ mod tests {
         let (machine, kind) = names();
         assert_eq!(queries.submit(machine.clone(), kind.clone()).await, None);
         assert_eq!(queries.next(&machine).await, None, "the query has timed out");
-        let submissions = (0..=QUESTIONS_WAITING_MAX).map(|_| queries.submit(machine.clone(), kind.clone()));
+        let submissions = (0..=AGENT_QUERIES_MAX).map(|_| queries.submit(machine.clone(), kind.clone()));
         let results = futures_of(submissions).await;
         let refused = |result: &Option<AgentQueryResult>| match result {
             Some(AgentQueryResult::Failed { code, .. }) => code == "LW0503",

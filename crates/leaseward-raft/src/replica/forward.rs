@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use leaseward_os::internal::Backoff;
 use leaseward_state::internal::{CodedError, check_names, is_decodable, is_key_traffic};
-use leaseward_state::limits::ANSWERS_KEPT_MAX;
+use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
 use leaseward_state::{Code, Command, Request, RequestKey, Revision, Term};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -35,6 +35,7 @@ use crate::replica::Replica;
 use crate::replica::blobs::Content;
 use crate::replica::forward::renewals::RenewalQueue;
 use crate::replica::health::Health;
+use crate::replica::health::space::unwrapped;
 use crate::replica::local::LocalNode;
 use crate::replica::view::{Core, NodeView};
 use crate::rules::{Rule, broken};
@@ -309,7 +310,13 @@ impl Forwarder {
 
             match outcome {
                 Ok(committed) => {
-                    self.catch_up(&committed, deadline + self.allowance(PROPOSE_COMMITS)).await;
+                    // A session's TTL runs during this wait. If this node cannot catch up, an agent would otherwise
+                    // open one expired session after another.
+                    let mut until = deadline + self.allowance(PROPOSE_COMMITS);
+                    if let Command::OpenMachine(open) = unwrapped(&request.command) {
+                        until = until.min(Instant::now() + Duration::from_millis(open.ttl_ms / 8));
+                    }
+                    self.catch_up(&committed, until).await;
                     return Ok(committed);
                 }
                 Err(NotCommitted::Overloaded(reason)) if !maybe_appended => {
@@ -338,7 +345,7 @@ impl Forwarder {
     /// evict one within a proposal's time, and a retry would then be applied again.
     async fn keeps_replies(&self, since: Revision, deadline: Instant) -> bool {
         let now = self.read_within(deadline.saturating_duration_since(Instant::now())).await;
-        now.is_ok_and(|now| now.state.revision().0.saturating_sub(since.0) < ANSWERS_KEPT_MAX as u64 / 2)
+        now.is_ok_and(|now| now.state.revision().0.saturating_sub(since.0) < REPLIES_KEPT_MAX as u64 / 2)
     }
 
     /// Waits for a forwarding permit for at most half of a proposal's time, so that the proposal can still finish.
@@ -444,7 +451,8 @@ impl Forwarder {
     /// Completes once the disk has stalled for an election timeout. The node applies nothing meanwhile. Cancel safe.
     async fn disk_stalled(&self) {
         let timing = self.node.settings().timing;
-        while self.view.core().is_none() || self.view.log_store().waits_for_disk() < timing.election_max {
+        let log = self.view.log_store();
+        while self.view.core().is_none() || log.waits_for_disk().max(log.vote_wait_time()) < timing.election_max {
             sleep(timing.heartbeat).await;
         }
     }

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use self::space_keeper::SpaceKeeper;
 use crate::consensus::outgoing_snapshots::Outgoing;
-use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, SNAPSHOT_VERIFY_INTERVAL};
+use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, PEER_ACKS_INTERVAL, SNAPSHOT_VERIFY_INTERVAL};
 use crate::net::internal::prefetch;
 use crate::replica::forward::Forwarder;
 use crate::replica::health::Health;
@@ -155,7 +155,7 @@ struct PeerAckPersister {
 
 impl PeerAckPersister {
     async fn persist_if_due(&mut self, view: &NodeView, core: &Core, raft: &Raft) {
-        if self.at.is_some_and(|at| at.elapsed() < REMEMBER_EACH) {
+        if self.at.is_some_and(|at| at.elapsed() < PEER_ACKS_INTERVAL) {
             return;
         }
         self.at = Some(Instant::now());

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::consensus::confirm::is_quorum;
-use crate::limits::STEPS_ASIDE_EACH;
+use crate::limits::LEADER_TRANSFER_INTERVAL;
 use crate::replica::health::Health;
 use crate::replica::membership::Members;
 use crate::replica::view::NodeView;
@@ -33,8 +33,10 @@ pub(super) struct LeaderTransfer {
 impl LeaderTransfer {
     /// Starts a transfer in the background, if one is needed and due.
     pub(super) fn check(&mut self, view: &NodeView, health: &Arc<Health>, members: &Arc<Members>) {
-        let is_due =
-            self.latest_attempt.as_ref().is_none_or(|(at, task)| task.is_finished() && at.elapsed() > STEPS_ASIDE_EACH);
+        let is_due = self
+            .latest_attempt
+            .as_ref()
+            .is_none_or(|(at, task)| task.is_finished() && at.elapsed() > LEADER_TRANSFER_INTERVAL);
         self.leading_since = view.leading().map(|_| self.leading_since.unwrap_or_else(Instant::now));
         let Some(leading_since) = self.leading_since.filter(|_| is_due) else { return };
 
@@ -58,7 +60,7 @@ impl LeaderTransfer {
                     warn!(to, "transferred leadership because this node's disk is much slower than its followers'");
                 }
             })
-        } else if is_witness(view) && leading_since.elapsed() > STEPS_ASIDE_EACH {
+        } else if is_witness(view) && leading_since.elapsed() > LEADER_TRANSFER_INTERVAL {
             // The wait lets every session recover from the election that this node has won.
             spawn(async move {
                 let better = members.better_leaders(|_| true).await;

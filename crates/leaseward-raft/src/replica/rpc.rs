@@ -165,7 +165,7 @@ impl Serve for Server {
         match (self.0.upgrade(), hello.node) {
             // The peer then connects again, and learns why.
             (Some(server), Some(_)) if server.health.superseded_by().is_some() => false,
-            (Some(server), Some(node)) => server.view.peer_acks().hear(node, hello.instance, Instant::now()),
+            (Some(server), Some(node)) => server.view.peer_acks().record_message(node, hello.instance, Instant::now()),
             _ => true,
         }
     }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tracing::error;
 
 use crate::limits::{
-    STORE_BACKLOG_RECORDS_MAX, STORE_BYTES_PER_RECORD, STORE_DELAY_MAX, STORE_DELAY_PER_RECORD, STORE_GATHERS_FOR,
+    STORE_BACKLOG_RECORDS_MAX, STORE_BYTES_PER_RECORD, STORE_DELAY_MAX, STORE_DELAY_MIN, STORE_DELAY_PER_RECORD,
 };
 use crate::runtime::background;
 use crate::storage::cache::key_bytes;
@@ -130,7 +130,7 @@ impl Shared {
                 }
                 // The write may become urgent meanwhile.
                 Some(left) => {
-                    self.filled.wait_timeout(inbox, left.min(STORE_GATHERS_FOR)).expect("lock is not poisoned").0
+                    self.filled.wait_timeout(inbox, left.min(STORE_DELAY_MIN)).expect("lock is not poisoned").0
                 }
             };
         }
@@ -181,10 +181,10 @@ impl Pending {
         match &self.dirty {
             Dirty::All => Duration::ZERO,
             Dirty::Outdated if self.is_urgent => Duration::ZERO,
-            _ if self.is_urgent => STORE_GATHERS_FOR,
+            _ if self.is_urgent => STORE_DELAY_MIN,
             Dirty::Keys(keys) => {
                 let records = u32::try_from(keys.len() as u64 + self.key_bytes / STORE_BYTES_PER_RECORD);
-                (STORE_DELAY_PER_RECORD * records.unwrap_or(u32::MAX)).clamp(STORE_GATHERS_FOR, STORE_DELAY_MAX)
+                (STORE_DELAY_PER_RECORD * records.unwrap_or(u32::MAX)).clamp(STORE_DELAY_MIN, STORE_DELAY_MAX)
             }
             Dirty::Many | Dirty::Outdated => STORE_DELAY_MAX,
         }
@@ -243,10 +243,10 @@ fn changes(old: &State, new: &State, keys: impl Iterator<Item = RecordKey>) -> i
 #[cfg(feature = "simulation")]
 async fn run_simulated(shared: Arc<Shared>, mut target: Target) {
     loop {
-        tokio::time::sleep(STORE_GATHERS_FOR).await;
+        tokio::time::sleep(STORE_DELAY_MIN).await;
         let mut inbox = shared.lock();
         let is_last = inbox.is_closed;
-        let due = inbox.pending.take_if(|pending| is_last || pending.due_in() <= STORE_GATHERS_FOR);
+        let due = inbox.pending.take_if(|pending| is_last || pending.due_in() <= STORE_DELAY_MIN);
         if due.is_some_and(|pending| !target.write(pending)) || is_last {
             return;
         }
@@ -281,10 +281,10 @@ mod tests {
             updates.iter().cloned().fold(None, merge).unwrap().delay()
         };
         let many = || Some(sessions(STORE_BACKLOG_RECORDS_MAX + 1));
-        assert_eq!(delay(&vec![Some(sessions(100)); 200]), STORE_GATHERS_FOR);
+        assert_eq!(delay(&vec![Some(sessions(100)); 200]), STORE_DELAY_MIN);
         assert_eq!(delay(&[Some(sessions(3_000))]), 3_000 * STORE_DELAY_PER_RECORD);
         assert_eq!(delay(&[many(), Some(sessions(1))]), STORE_DELAY_MAX);
-        assert_eq!(delay(&[many(), Some(vec![RecordKey::Access]), many()]), STORE_GATHERS_FOR);
+        assert_eq!(delay(&[many(), Some(vec![RecordKey::Access]), many()]), STORE_DELAY_MIN);
         assert_eq!(delay(&[None, many()]), Duration::ZERO);
     }
 

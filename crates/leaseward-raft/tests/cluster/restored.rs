@@ -25,7 +25,7 @@ async fn restored_directory_starts_a_cluster_that_others_join() {
     std::fs::remove_dir_all(&data).expect("removed");
     restore::claimable(&data).expect("now it is empty");
     let new_id = old_id.restored(Generation(1), 77);
-    let restored_state = state.anew(UnixMillis(0)).expect("it was never restored");
+    let restored_state = state.restored(UnixMillis(0)).expect("it was never restored");
     restore::lay_down(&data, new_id, &restored_state).expect("written");
     for _ in 0..2 {
         // Once from the snapshot, once from what the first run left.

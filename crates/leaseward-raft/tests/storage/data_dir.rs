@@ -78,7 +78,7 @@ async fn interrupted_bootstrap_resumes_and_runs_once() {
 
     let leads = async |replica: &Replica| {
         replica.ready().await;
-        let mut leadership = replica.reign().expect("the core is running");
+        let mut leadership = replica.leadership().expect("the core is running");
         let leads = leadership.wait_for(Option::is_some);
         tokio::time::timeout(WAIT_MAX, leads).await.is_ok_and(|leads| leads.is_ok())
     };

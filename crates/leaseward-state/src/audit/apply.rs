@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{Action, AuditLog, AuditRecord, Principal};
 use crate::command::Command;
 use crate::command::named::is_key_traffic;
-use crate::limits::LEDGER_MAX;
+use crate::limits::EVENT_HISTORY_MAX;
 use crate::record::stored::stored;
 use crate::server::Wanted;
 use crate::state::State;
@@ -39,7 +39,7 @@ pub(crate) fn record_audit(state: &mut State, principal: &Principal, actions: Ve
     let (number, revision) = (state.audit.records.get_max().map_or(0, |(_, last)| last.number) + 1, state.revision());
     let record = AuditRecord { number, revision, at: state.now(), principal: principal.clone(), actions };
     state.audit.records.insert(revision, Arc::new(record));
-    if state.audit.records.len() > LEDGER_MAX
+    if state.audit.records.len() > EVENT_HISTORY_MAX
         && let Some(oldest) = state.audit.records.get_min().map(|(revision, _)| *revision)
     {
         state.audit.records.remove(&oldest);

@@ -18,8 +18,8 @@ use crate::config::set::{ConfigSet, ForgottenSet, MemberReport};
 use crate::event::Event;
 use crate::feature::{MACHINE_REMOVAL_UNPINS, NO_VERSION_REUSE, REMOVALS_ARE_NOTIFIED, RESTORE_OFFSETS_NEW_SETS};
 use crate::limits::{
-    ANEW_VERSIONS, ATOMIC_COMMANDS_MAX, BAD_KEPT_MAX, DELTA_BYTES_MAX, FILES_MAX, FORGOTTEN_SETS_MAX, SET_BYTES_MAX,
-    SETS_MAX, TEXT_BYTES_MAX,
+    ATOMIC_COMMANDS_MAX, DELTA_BYTES_MAX, FAILED_VERSIONS_MAX, FILES_MAX, REMOVED_SETS_MAX, RESTORE_SKIPPED_VERSIONS,
+    SET_BYTES_MAX, SETS_MAX, TEXT_BYTES_MAX,
 };
 use crate::name::{MachineName, SetName};
 use crate::record::stored::{DocRow, stored};
@@ -170,13 +170,13 @@ fn add_version(state: &mut State, publish: &PublishSet, author: &str, message: &
 fn first_version_number(state: &mut State, name: &SetName) -> u64 {
     let restores = if state.feature_level() >= RESTORE_OFFSETS_NEW_SETS { u64::from(state.generation().0) } else { 0 };
     let removed_head = state.config.removed.remove(name).map_or(0, |set| set.head);
-    (restores * ANEW_VERSIONS).max(removed_head) + 1
+    (restores * RESTORE_SKIPPED_VERSIONS).max(removed_head) + 1
 }
 
 /// Records the last version number of a removed set.
 fn record_removed_set(state: &mut State, name: &SetName, head: u64) {
     state.config.removed.insert(name.clone(), ForgottenSet { head, removed: state.revision() });
-    if state.config.removed.len() > FORGOTTEN_SETS_MAX
+    if state.config.removed.len() > REMOVED_SETS_MAX
         && let Some(oldest) =
             state.config.removed.iter().min_by_key(|(_, set)| set.removed).map(|(name, _)| name.clone())
     {
@@ -200,7 +200,7 @@ fn prune_versions(state: &mut State, name: &SetName, set: &mut ConfigSet) {
         state.config.bytes -= removed.map_or(0, |version| version.bytes);
         state.config.sets.changed_versions.push((name.clone(), number));
     }
-    while set.bad.len() > BAD_KEPT_MAX {
+    while set.bad.len() > FAILED_VERSIONS_MAX {
         set.bad.pop_first();
     }
 }

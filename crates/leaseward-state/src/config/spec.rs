@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{
-    HOOK_MS_MAX, IGNORES_MAX, NAMES_MAX, SCAN_EACH_MS, SCAN_EACH_MS_MIN, SPEC_BYTES_MAX, TEXT_BYTES_MAX,
-    VERSIONS_KEPT_MAX, VERSIONS_KEPT_USUAL,
+    CANDIDATES_MAX, HOOK_MS_MAX, IGNORES_MAX, SCAN_INTERVAL_MS, SCAN_INTERVAL_MS_MIN, SPEC_BYTES_MAX, TEXT_BYTES_MAX,
+    VERSIONS_KEPT_DEFAULT, VERSIONS_KEPT_MAX,
 };
 use crate::refusal::Refusal;
 
@@ -63,7 +63,7 @@ impl Default for SetSpec {
             check: None,
             reload: None,
             drift: DriftRule::Report,
-            scan_each_ms: SCAN_EACH_MS,
+            scan_each_ms: SCAN_INTERVAL_MS,
             ignore: Vec::new(),
             overlays: false,
             templates: false,
@@ -73,7 +73,7 @@ impl Default for SetSpec {
             drain_ms: 30_000,
             rollout: RolloutRule::default(),
             quota_bytes: None,
-            keep_versions: VERSIONS_KEPT_USUAL,
+            keep_versions: VERSIONS_KEPT_DEFAULT,
             xattrs: false,
         }
     }
@@ -176,14 +176,14 @@ impl SetSpec {
             }
         }
 
-        if self.scan_each_ms < SCAN_EACH_MS_MIN {
+        if self.scan_each_ms < SCAN_INTERVAL_MS_MIN {
             return refuse(format!(
-                "`scan_each` must be at least {SCAN_EACH_MS_MIN} ms, because each scan checks every file"
+                "`scan_each` must be at least {SCAN_INTERVAL_MS_MIN} ms, because each scan checks every file"
             ));
         }
-        if self.ignore.len() > IGNORES_MAX || self.members.len() > NAMES_MAX {
+        if self.ignore.len() > IGNORES_MAX || self.members.len() > CANDIDATES_MAX {
             return refuse(format!(
-                "`ignore` takes at most {IGNORES_MAX} patterns, and `members` at most {NAMES_MAX} labels"
+                "`ignore` takes at most {IGNORES_MAX} patterns, and `members` at most {CANDIDATES_MAX} labels"
             ));
         }
         if let Some(bad) = self.ignore.iter().find(|pattern| pattern.is_empty() || pattern.starts_with('/')) {

@@ -16,7 +16,7 @@ use super::{ClientUrl, KvStore};
 use crate::command::Outcome;
 use crate::feature::{KEY_OWNERS, KEYS};
 use crate::limits::keys::{QUOTA_BYTES_MAX, RESERVE_SHARE, RESERVE_THRESHOLD_BYTES};
-use crate::limits::{ANEW_REVISIONS, TEXT_BYTES_MAX};
+use crate::limits::{RESTORE_SKIPPED_REVISIONS, TEXT_BYTES_MAX};
 use crate::name::TokenName;
 use crate::policy::query::history_limits;
 use crate::refusal::Refusal;
@@ -153,7 +153,7 @@ fn restore(state: &mut State, backup: &State) {
     let (generations, restored) = (i64::from(state.generation().0 - backup.generation().0), state.revision());
     let head = state.kv.head.edit();
     if !SafetyRule::KeyRestoreRevision.is_disabled() {
-        head.changes += generations * ANEW_REVISIONS.cast_signed();
+        head.changes += generations * RESTORE_SKIPPED_REVISIONS.cast_signed();
     }
     (head.compacted, head.restored) = (Some(head.changes + 1), restored);
     // The nodes of the new generation may reuse IDs.

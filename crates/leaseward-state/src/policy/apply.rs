@@ -7,7 +7,7 @@ use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::feature::{REPLICAS, SAFE_DEFAULTS};
 use crate::lease::apply::restore_wait::follow_restore_wait;
-use crate::limits::{NAMES_MAX, VOTER_SILENCE_MS_MIN, VOTERS_MAX};
+use crate::limits::{CANDIDATES_MAX, VOTER_SILENCE_MS_MIN, VOTERS_MAX};
 use crate::machine::apply::{all_orders_changed, set_cordon};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
@@ -61,8 +61,8 @@ pub(crate) fn put_policy(
     if let Some(expected) = if_version.filter(|expected| *expected != current) {
         return Err(Refusal::Version { kind: "policy".into(), name: "cluster".into(), expected, current });
     }
-    if policy.candidates.len() > NAMES_MAX {
-        return Err(Refusal::Invalid(format!("a policy may list at most {NAMES_MAX} candidates")));
+    if policy.candidates.len() > CANDIDATES_MAX {
+        return Err(Refusal::Invalid(format!("a policy may list at most {CANDIDATES_MAX} candidates")));
     }
 
     let mut policy = policy.clone();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::State;
 use crate::event::{Event, RecordedEvent};
-use crate::limits::LEDGER_MAX;
+use crate::limits::EVENT_HISTORY_MAX;
 use crate::queue::Queue;
 use crate::record::stored::{Keys, Stored};
 use crate::record::{Record, RecordKey};
@@ -62,7 +62,7 @@ impl State {
             self.touched.queued.push(RecordKey::Ledger(revision, part));
         }
 
-        while queue.len() > LEDGER_MAX
+        while queue.len() > EVENT_HISTORY_MAX
             && let Some(&((oldest, part), _)) = queue.front()
         {
             queue.pop_front();
@@ -87,7 +87,7 @@ impl State {
     }
 
     /// Returns all kept events, oldest first.
-    pub fn ledger(&self) -> impl DoubleEndedIterator<Item = &RecordedEvent> {
+    pub fn event_history(&self) -> impl DoubleEndedIterator<Item = &RecordedEvent> {
         self.events.queue.iter().map(|(_, recorded)| &**recorded)
     }
 }

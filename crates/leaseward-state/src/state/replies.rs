@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::State;
 use crate::command::Reply;
 use crate::feature::{EVICT_OLDEST_REPLIES, SHORT_REFUSAL_RETENTION};
-use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
+use crate::limits::{KEYED_REPLY_KEPT_MS, REPLIES_KEPT_MAX, REPLY_KEPT_MS};
 use crate::queue::keyed::KeyedQueue;
 use crate::record::stored::{Keys, Stored};
 use crate::record::{Record, RecordKey, StoredReply};
@@ -45,7 +45,7 @@ impl Replies {
     /// Removes the expired replies, and makes room for one more. Adds their keys to `removed`.
     pub(super) fn prune(&mut self, now: ClusterMillis, feature_level: u32, removed: &mut Vec<RecordKey>) {
         self.expire(now, removed);
-        self.evict(ANSWERS_KEPT_MAX - 1, feature_level >= EVICT_OLDEST_REPLIES, removed);
+        self.evict(REPLIES_KEPT_MAX - 1, feature_level >= EVICT_OLDEST_REPLIES, removed);
     }
 
     fn expire(&mut self, now: ClusterMillis, removed: &mut Vec<RecordKey>) {
@@ -78,7 +78,7 @@ impl Replies {
 
 pub(super) fn reply_expiry(state: &State, is_named: bool, reply: &Reply) -> ClusterMillis {
     let may_change = matches!(reply, Reply::Refused(_)) && state.feature_level >= SHORT_REFUSAL_RETENTION;
-    let retention_ms = if is_named && !may_change { NAMED_ANSWER_KEPT_MS } else { ANSWER_KEPT_MS };
+    let retention_ms = if is_named && !may_change { KEYED_REPLY_KEPT_MS } else { REPLY_KEPT_MS };
     ClusterMillis(state.elapsed.0.saturating_add(retention_ms))
 }
 

@@ -13,7 +13,7 @@
 
 use super::{CAPABILITIES, State};
 use crate::event::Event;
-use crate::limits::ANEW_REVISIONS;
+use crate::limits::RESTORE_SKIPPED_REVISIONS;
 use crate::rules::SafetyRule;
 use crate::session::SessionEnd;
 use crate::session::apply::finish_sessions;
@@ -23,21 +23,22 @@ impl State {
     /// Returns the initial state of a cluster restored from this one at wall-clock time `at`; `None` if too many
     /// restores have exhausted the token range.
     #[must_use]
-    pub fn anew(&self, at: UnixMillis) -> Option<Self> {
-        self.anew_as(Generation(self.generation.0.checked_add(1)?), at)
+    pub fn restored(&self, at: UnixMillis) -> Option<Self> {
+        self.restored_as(Generation(self.generation.0.checked_add(1)?), at)
     }
 
-    /// As [`State::anew`], with numbers above those of all earlier generations, whichever backups they began with. Also
+    /// As [`State::restored`], with numbers above those of all earlier generations, whichever backups they began with. Also
     /// `None` if the given generation is not later than this state's.
     #[must_use]
-    pub fn anew_as(&self, generation: Generation, at: UnixMillis) -> Option<Self> {
+    pub fn restored_as(&self, generation: Generation, at: UnixMillis) -> Option<Self> {
         let generations =
             u64::from(generation.0.checked_sub(self.generation.0).filter(|generations| *generations > 0)?);
         let mut state = self.clone();
         state.generation = generation;
-        let skipped = if SafetyRule::RestoreTokens.is_disabled() { 1 } else { generations * ANEW_REVISIONS };
+        let skipped = if SafetyRule::RestoreTokens.is_disabled() { 1 } else { generations * RESTORE_SKIPPED_REVISIONS };
         let revision = self.revision.0.checked_add(skipped)?;
-        state.revision = Revision(Some(revision).filter(|revision| revision + ANEW_REVISIONS < 1 << REVISION_BITS)?);
+        state.revision =
+            Revision(Some(revision).filter(|revision| revision + RESTORE_SKIPPED_REVISIONS < 1 << REVISION_BITS)?);
         state.advance_clocks(at, self.elapsed);
         let mut events = vec![Event::Restored { from: self.revision, generation: state.generation }];
 

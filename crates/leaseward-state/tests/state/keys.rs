@@ -220,7 +220,7 @@ fn a_restore_keeps_a_lock_but_not_its_renewals() {
     let cluster = &mut Driver::new();
     let old = run(cluster, KvCommand::Grant { id: 0, ttl: 5 }).unwrap();
     run(cluster, write(put("lock", "", old))).unwrap();
-    cluster.state = cluster.state.anew(UnixMillis(0)).unwrap();
+    cluster.state = cluster.state.restored(UnixMillis(0)).unwrap();
     let new = run(cluster, KvCommand::Grant { id: 0, ttl: 5 }).unwrap();
     let store = cluster.state.kv();
     assert_eq!([old, new].map(|id| cluster.state.is_session_revoked(store.lease(id).unwrap().session)), [true, false]);

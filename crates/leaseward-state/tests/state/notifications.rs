@@ -70,7 +70,7 @@ fn notification_keeps_its_id_through_a_failure_a_new_spec_and_a_restore() {
     assert!(matches!(cluster.apply(put("ops", "other", Some(2))), Reply::Refused(Refusal::Version { .. })));
     assert_eq!(cluster.apply(put("ops", "other", Some(1))), Reply::Version(2));
     assert!(cluster.ops().failure.is_none());
-    cluster.state = cluster.state.anew(UnixMillis(3_600_000)).unwrap();
+    cluster.state = cluster.state.restored(UnixMillis(3_600_000)).unwrap();
     // A restore changes the lower half of the cluster's ID.
     let restored = (7 << 100) | u128::from(u64::MAX);
     assert_eq!(cluster.deliver().notification.id(restored), id);

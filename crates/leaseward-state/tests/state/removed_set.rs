@@ -5,7 +5,7 @@
 
 use leaseward_state::command::{OpenMachine, PublishSet};
 use leaseward_state::config::Digest;
-use leaseward_state::limits::FORGOTTEN_SETS_MAX;
+use leaseward_state::limits::REMOVED_SETS_MAX;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, MachineName, Reply, Revision, SetName, State, Term, UnixMillis};
@@ -68,10 +68,10 @@ fn recreated_set_does_not_reuse_version_numbers() {
 fn oldest_removed_set_record_is_evicted() {
     let mut state = State::default();
     apply(&mut state, Command::RaiseFeatureLevel { to: 15, term: Term(1) });
-    for i in (0..=FORGOTTEN_SETS_MAX).rev() {
+    for i in (0..=REMOVED_SETS_MAX).rev() {
         publish(&mut state, &format!("s{i}"));
         remove(&mut state, &format!("s{i}"));
     }
-    let firsts = [FORGOTTEN_SETS_MAX, FORGOTTEN_SETS_MAX - 1, 0].map(|i| publish(&mut state, &format!("s{i}")));
+    let firsts = [REMOVED_SETS_MAX, REMOVED_SETS_MAX - 1, 0].map(|i| publish(&mut state, &format!("s{i}")));
     assert_eq!(firsts, [1, 2, 2]);
 }

@@ -95,7 +95,7 @@ fn restore_delays_leases_and_advances_all_counters() {
         apply(&mut continued, publish(content));
     }
     let before = old.token(&job).unwrap();
-    let mut new = old.anew(UnixMillis(9)).expect("it was never restored");
+    let mut new = old.restored(UnixMillis(9)).expect("it was never restored");
     new.check_invariants().expect("the state is consistent");
     assert_eq!(new.generation(), Generation(1));
     assert!(new.revision() > continued.revision());
@@ -136,7 +136,7 @@ fn restore_delays_leases_and_advances_all_counters() {
 fn set_created_after_a_restore_does_not_reuse_versions() {
     let mut old = State::default();
     apply(&mut old, Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
-    let mut new = old.anew(UnixMillis(9)).unwrap();
+    let mut new = old.restored(UnixMillis(9)).unwrap();
     let app = SetName::new("app").unwrap();
     for (state, first) in [(&mut old, 1), (&mut new, 1_000_001)] {
         for number in [first, first + 1] {
@@ -149,7 +149,7 @@ fn set_created_after_a_restore_does_not_reuse_versions() {
 #[test]
 fn retry_from_before_a_restore_does_not_get_its_old_grant() {
     let old = old();
-    let mut new = old.anew(UnixMillis(9)).unwrap();
+    let mut new = old.restored(UnixMillis(9)).unwrap();
     let key = Some(RequestKey { client: 1, sequence: 0 });
     let retry = Request { key, named: false, command: Command::OpenSession { name: "one".into(), ttl_ms: 3_000 } };
     let entry = Entry {
@@ -167,7 +167,7 @@ fn tokens_increase_across_repeated_restores() {
     let (mut state, job) = (old(), LeaseName::new("job").unwrap());
     let mut newest = state.token(&job).unwrap();
     for generation in 1..=5 {
-        state = state.anew(UnixMillis(generation)).unwrap();
+        state = state.restored(UnixMillis(generation)).unwrap();
         state.check_invariants().expect("the state is consistent");
         apply(&mut state, Command::EndDelay { lease: job.clone(), token: newest, term: Term(1) });
         let session = open_session(&mut state, Command::OpenSession { name: "x".into(), ttl_ms: 3_000 });
@@ -182,12 +182,12 @@ fn tokens_increase_across_repeated_restores() {
 fn older_backup_continues_above_the_generation_of_a_newer_one() {
     let (monday, mut tuesday) = (old(), old());
     open_session(&mut tuesday, Command::OpenSession { name: "x".into(), ttl_ms: 3_000 });
-    let first = tuesday.anew(UnixMillis(1)).unwrap();
-    let second = monday.anew_as(Generation(2), UnixMillis(2)).unwrap();
+    let first = tuesday.restored(UnixMillis(1)).unwrap();
+    let second = monday.restored_as(Generation(2), UnixMillis(2)).unwrap();
     second.check_invariants().expect("the state is consistent");
     assert!(second.generation() > first.generation() && second.revision().0 > first.revision().0 + 1_000_000_000);
     assert!(first.sets().count() > 0);
     assert!(first.sets().zip(second.sets()).all(|((_, first), (_, second))| second.head > first.head + 500_000));
     // A generation is refused if it is not later, or too large for a token.
-    assert!([0, 3_000].iter().all(|generation| monday.anew_as(Generation(*generation), UnixMillis(2)).is_none()));
+    assert!([0, 3_000].iter().all(|generation| monday.restored_as(Generation(*generation), UnixMillis(2)).is_none()));
 }

@@ -13,7 +13,7 @@ use crate::driver::{Driver, acquire, open};
 
 fn restored(mut old: Driver) -> Driver {
     old.state.begin_restore_wait();
-    Driver { state: old.state.anew(UnixMillis(old.now_ms)).unwrap(), ..old }
+    Driver { state: old.state.restored(UnixMillis(old.now_ms)).unwrap(), ..old }
 }
 
 fn limited_to(ttl_ms: u64) -> Driver {

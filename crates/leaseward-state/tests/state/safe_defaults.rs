@@ -31,7 +31,7 @@ fn put_server(spec: ServerSpec) -> Command {
 #[test]
 fn only_a_new_cluster_gets_the_new_defaults_and_a_restore_keeps_them() {
     for (levels, expected) in [(&[16][..], (true, 3)), (&[15, 16], (false, 1))] {
-        let state = State::restore(through_levels(levels).anew(UnixMillis(0)).unwrap().records()).unwrap();
+        let state = State::restore(through_levels(levels).restored(UnixMillis(0)).unwrap().records()).unwrap();
         assert_eq!((state.has_safe_defaults(), state.policy().voters_min), expected);
         assert_eq!(state.policy().version, 0);
     }

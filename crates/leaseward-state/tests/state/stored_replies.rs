@@ -1,7 +1,7 @@
 //! Tests which stored replies are evicted at the limit.
 
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::limits::ANSWERS_KEPT_MAX;
+use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::{ClusterMillis, Command, Entry, Request, RequestKey, Revision, State, Term, UnixMillis};
 
 /// Applies a request under a key, and returns the revision of its reply: its own, unless it is a retry.
@@ -22,7 +22,7 @@ fn full_reply_cache_evicts_the_oldest() {
         Entry { revision: Revision(1), term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request: raise };
     state.apply(&entry);
     // Fill the cache with day-long replies, then add a short-lived one.
-    let capacity = ANSWERS_KEPT_MAX as u64;
+    let capacity = REPLIES_KEPT_MAX as u64;
     for key in 0..capacity {
         apply_with_key(&mut state, key, true);
     }
@@ -31,7 +31,7 @@ fn full_reply_cache_evicts_the_oldest() {
         apply_with_key(&mut state, capacity + key, true);
     }
     assert_eq!(apply_with_key(&mut state, capacity, false), (short_lived, true), "it was applied twice");
-    assert!(state.answers_kept() <= ANSWERS_KEPT_MAX);
+    assert!(state.answers_kept() <= REPLIES_KEPT_MAX);
     assert!(!apply_with_key(&mut state, 1_000, true).1, "it was among the oldest");
     assert!(apply_with_key(&mut state, 1_100, true).1, "a newer reply was evicted");
 

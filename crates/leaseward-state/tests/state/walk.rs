@@ -77,7 +77,7 @@ fn walk(seed: u64) {
         }
         clock += rng.below(3_000);
         if seed % 4 == 3 && step == STEPS / 2 {
-            // Skips `State::anew`, so that the observer and the store stay valid.
+            // Skips `State::restored`, so that the observer and the store stay valid.
             for command in [
                 Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term },
                 LeaseCommand::SetMaxTtl { ttl_ms: 20_000 }.into(),
@@ -112,7 +112,7 @@ fn walk(seed: u64) {
             // The replica restarts periodically.
             replica = State::restore(replica.records().collect::<Vec<_>>()).expect("the state is consistent");
             assert!(replica.records().eq(state.records()), "restored records differ");
-            let restored = state.anew(UnixMillis(clock)).expect("it was never restored");
+            let restored = state.restored(UnixMillis(clock)).expect("it was never restored");
             restored.check_invariants().unwrap_or_else(|reason| panic!("{reason} after a restore at step {step}"));
             assert!(
                 State::restore(restored.records().collect::<Vec<_>>())

@@ -22,7 +22,7 @@ use crate::format::delta::pairing::{aligned_runs, replaced};
 use crate::format::delta::{bad, plain_bytes};
 use crate::format::tables::DigestSet;
 use crate::limits::{
-    BLOB_BYTES_MAX, BLOB_ZSTD_LEVEL, FRAMES_ASKED_MAX, PATCH_BLOCK_BYTES, PATCH_HASH_BYTES, PATCH_PART_BYTES,
+    BLOB_BYTES_MAX, BLOB_ZSTD_LEVEL, FRAMES_PER_REQUEST_MAX, PATCH_BLOCK_BYTES, PATCH_HASH_BYTES, PATCH_PART_BYTES,
 };
 
 /// Blobs that a voter lacks, and the blobs that it has which probably contain most of their bytes.
@@ -114,7 +114,9 @@ impl Outline {
     /// [`crate::Error::BadDelta`] if it is truncated or exceeds the limits of a patch.
     pub fn decode(mut bytes: &[u8]) -> Result<(Self, &[u8])> {
         let outline = Self { old: read_list(&mut bytes, Digest)?, sizes: read_list(&mut bytes, u32::from_le_bytes)? };
-        if outline.old.len().max(outline.sizes.len()) > FRAMES_ASKED_MAX || outline.bytes() > BLOB_BYTES_MAX as u64 {
+        if outline.old.len().max(outline.sizes.len()) > FRAMES_PER_REQUEST_MAX
+            || outline.bytes() > BLOB_BYTES_MAX as u64
+        {
             return Err(bad("the declared size exceeds the limit"));
         }
         Ok((outline, bytes))

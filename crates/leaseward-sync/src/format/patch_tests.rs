@@ -93,7 +93,7 @@ fn truncated_oversized_or_mismatched_patch_is_refused() {
         let wrong_outline = Outline { sizes: vec![size as u32], ..outline.clone() };
         assert!(apply(&old, &wrong_outline.patch(wrong_outline.signature(&old), &new).unwrap()).is_err());
     }
-    for sizes in [vec![BLOB_BYTES_MAX as u32, 1], vec![u32::MAX, 2], vec![0; FRAMES_ASKED_MAX + 1]] {
+    for sizes in [vec![BLOB_BYTES_MAX as u32, 1], vec![u32::MAX, 2], vec![0; FRAMES_PER_REQUEST_MAX + 1]] {
         assert!(Outline::decode(&Outline { old: Vec::new(), sizes }.encode()).is_err());
     }
     let mut empty_blocks = outline.signature(&old);

@@ -19,7 +19,7 @@ use leaseward_state::config::{Digest, Manifest, ManifestNode};
 use crate::digest_of;
 use crate::error::{Error, Result, at};
 use crate::fs::dir::{Dir, Kind, OWNER_RWX, Parents, hash_file, kind};
-use crate::limits::{DRIFTS_REPORTED_MAX, EARLIER_BACKUPS_MAX, FOUND_BYTES_MAX, FOUND_FILES_MAX};
+use crate::limits::{DRIFTS_REPORTED_MAX, EARLIER_BACKUPS_MAX, FOUND_FILES_MAX, LOCAL_EDIT_BYTES_MAX};
 
 /// The directory for copies, in the set's state directory.
 const FOUND: &str = "found";
@@ -50,7 +50,7 @@ pub(super) fn save(root: &Dir, files: &[EditedFile], state_dir: &Dir, target: &P
     let name = target.file_name().unwrap_or_default().to_string_lossy();
     let mut beside = Folder::new(target.with_file_name(format!(".{name}.leaseward-found")));
 
-    let (mut parents, mut budget) = (Parents::new(root), FOUND_BYTES_MAX);
+    let (mut parents, mut budget) = (Parents::new(root), LOCAL_EDIT_BYTES_MAX);
     for (number, EditedFile { path, is_private }) in files.iter().enumerate() {
         let Ok((dir, name)) = parents.resolve(path) else { continue };
         let Some(stat) = dir.stat(name)?.filter(|stat| matches!(kind(stat), Kind::File | Kind::Symlink)) else {
@@ -159,7 +159,7 @@ impl Folder {
 
         let (mut parents, mut bytes) = (Parents::new(dir), 0);
         for (newer, (_, size, path, name)) in earlier.iter().rev().enumerate() {
-            if newer >= FOUND_FILES_MAX || bytes >= FOUND_BYTES_MAX {
+            if newer >= FOUND_FILES_MAX || bytes >= LOCAL_EDIT_BYTES_MAX {
                 parents.resolve(path)?.0.unlink(name)?;
             }
             bytes += size;
@@ -198,7 +198,7 @@ fn copy_entry((dir, name): (&Dir, &str), to: &Dir, copy: &str) -> Result<()> {
     }
     let mut file = to.create(copy)?;
     // A file that grows during the copy is cut off.
-    let copied = std::io::copy(&mut dir.file(name)?.take(FOUND_BYTES_MAX), &mut file);
+    let copied = std::io::copy(&mut dir.file(name)?.take(LOCAL_EDIT_BYTES_MAX), &mut file);
     copied.and_then(|_| file.sync_all()).map_err(at("copy a local edit to", path))
 }
 
@@ -264,9 +264,9 @@ mod tests {
         assert_eq!(fs::read_to_string(beside.join("key")).unwrap(), "secret");
         assert_eq!((beside.metadata().unwrap().mode() & 0o777, temp.path().join(FOUND).exists()), (0o700, false));
 
-        let large = |path: &Path| fs::File::create(path).unwrap().set_len(FOUND_BYTES_MAX + 1).unwrap();
+        let large = |path: &Path| fs::File::create(path).unwrap().set_len(LOCAL_EDIT_BYTES_MAX + 1).unwrap();
         save_after(temp.path(), "large", large);
-        assert_eq!(beside.join("large").metadata().unwrap().len(), FOUND_BYTES_MAX + 1);
+        assert_eq!(beside.join("large").metadata().unwrap().len(), LOCAL_EDIT_BYTES_MAX + 1);
 
         let deep = "dé/".repeat(60) + "a.conf";
         save_after(temp.path(), &deep, write("deep", 0o644));

@@ -28,7 +28,9 @@ use crate::error::Error;
 use crate::format::delta::{Delta, bad};
 use crate::format::frame;
 use crate::install::tree::ChunkBytes;
-use crate::limits::{BLOB_WAIT_POLL_INTERVAL, CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
+use crate::limits::{
+    BLOB_WAIT_POLL_INTERVAL, CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_BYTES_MAX, FRAMES_PER_REQUEST_MAX,
+};
 use crate::progress::Progress;
 use crate::{EncodedManifest, Space, empty_tree};
 
@@ -315,8 +317,10 @@ impl Fetch {
         let decoded = match &live_files {
             // The delta's output is verified, so its input is verified only if the first attempt fails.
             Some(live_files) => delta
-                .decode(live_files.spelled(), &|chunk| live_files.read_unverified(chunk.digest), keep)
-                .or_else(|_| delta.decode(live_files.spelled(), &|chunk| live_files.read(chunk.digest), keep))?,
+                .decode(live_files.encoded_manifest(), &|chunk| live_files.read_unverified(chunk.digest), keep)
+                .or_else(|_| {
+                    delta.decode(live_files.encoded_manifest(), &|chunk| live_files.read(chunk.digest), keep)
+                })?,
             None => delta.decode(
                 &EncodedManifest::default(),
                 &|chunk| Err(Error::BlobMissing { digest: chunk.digest }),
@@ -485,7 +489,7 @@ fn batches(blobs: Vec<BlobRef>, bytes: usize) -> Vec<Vec<BlobRef>> {
     let mut remaining = 0;
     for blob in blobs {
         match batches.last_mut() {
-            Some(last) if remaining >= blob.size as usize && last.len() < FRAMES_ASKED_MAX => last.push(blob),
+            Some(last) if remaining >= blob.size as usize && last.len() < FRAMES_PER_REQUEST_MAX => last.push(blob),
             _ => {
                 remaining = bytes;
                 batches.push(vec![blob]);

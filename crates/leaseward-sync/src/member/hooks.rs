@@ -31,7 +31,7 @@ use rustix::process::Pid;
 pub(crate) use orphan::kill_orphaned_hook;
 
 use crate::fs::kernel;
-use crate::limits::{AWAITED_LOOK_EACH, OUTPUT_BYTES_MAX, SAID_WITHIN};
+use crate::limits::{CHECK_CANCEL_INTERVAL, HOOK_OUTPUT_TIMEOUT, OUTPUT_BYTES_MAX};
 use crate::member::servers::{ServerReload, Servers};
 
 /// The placeholder for the new tree's path in a command.
@@ -216,7 +216,7 @@ fn wait(
 
     let (mut remaining, mut in_time, mut is_cancelled) = (timeout, false, false);
     while !(remaining.is_zero() || in_time || is_cancelled) {
-        let step = remaining.min(AWAITED_LOOK_EACH);
+        let step = remaining.min(CHECK_CANCEL_INTERVAL);
         remaining -= step;
         in_time = exits_within(&mut child, step).map_err(|error| error.to_string())?;
         is_cancelled = !in_time && !is_awaited();
@@ -260,7 +260,7 @@ impl OutputTail {
     /// Returns the output as one line. Waits only briefly for the pipe to close, because a daemon that the hook started
     /// may hold it open.
     fn last(self) -> String {
-        self.open.recv_timeout(SAID_WITHIN).ok();
+        self.open.recv_timeout(HOOK_OUTPUT_TIMEOUT).ok();
         one_line(self.tail.lock().unwrap_or_else(PoisonError::into_inner).bytes())
     }
 }

@@ -45,7 +45,9 @@ use crate::error::{Error, Result};
 use crate::format::secret::Keys;
 use crate::fs::owner::Owners;
 use crate::install::tree::{Live, SetDirs};
-use crate::limits::{GONE_LOOK_EACH, HELD_FOR, RETRY_FIRST, RETRY_LONGEST, UNFINISHED_EDIT_POLL, WATCH_SETTLES};
+use crate::limits::{
+    HELD_FOR, MISSING_CHECK_INTERVAL, RETRY_FIRST, RETRY_LONGEST, UNFINISHED_EDIT_POLL, WATCH_SETTLES,
+};
 use crate::member::backoff::Pace;
 use crate::member::render;
 use crate::member::template::{Facts, Filler};
@@ -375,7 +377,7 @@ impl SetTask {
             // No watch reports that a missing directory has returned.
             let directory_restored = async {
                 while !is_directory(target).await {
-                    sleep(GONE_LOOK_EACH).await;
+                    sleep(MISSING_CHECK_INTERVAL).await;
                 }
             };
             let watch_event = async {

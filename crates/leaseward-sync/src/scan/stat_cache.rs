@@ -16,7 +16,7 @@ use rustix::fs::Stat;
 use crate::EncodedManifest;
 use crate::error::{Result, at};
 use crate::format::record::{Record, Stamp};
-use crate::limits::SEEN_FILES_MAX;
+use crate::limits::STAT_CACHES_MAX;
 
 /// The cached scan of one directory.
 #[derive(Debug, Default)]
@@ -91,7 +91,7 @@ pub(crate) fn save(path: &Path, manifest: &Arc<EncodedManifest>, stamps: &[Stamp
     path.parent().map_or(Ok(()), evict_oldest)
 }
 
-/// Deletes all but the [`SEEN_FILES_MAX`] newest caches.
+/// Deletes all but the [`STAT_CACHES_MAX`] newest caches.
 fn evict_oldest(dir: &Path) -> Result<()> {
     let mut files: Vec<_> = std::fs::read_dir(dir)
         .map_err(at("list", dir))?
@@ -99,7 +99,7 @@ fn evict_oldest(dir: &Path) -> Result<()> {
         .filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file.path())))
         .collect();
     files.sort_unstable();
-    let excess = files.len().saturating_sub(SEEN_FILES_MAX);
+    let excess = files.len().saturating_sub(STAT_CACHES_MAX);
     for (_, path) in &files[..excess] {
         // Another publisher may have been faster.
         let _ = std::fs::remove_file(path);

@@ -15,7 +15,7 @@ use super::pack::{Table, Writer};
 use super::{BlobStore, name_of};
 use crate::error::{Error, Result};
 use crate::fs::space;
-use crate::limits::{FLOOR_LOOK_EACH, PACK_BYTES_MAX};
+use crate::limits::{PACK_BYTES_MAX, SPACE_CHECK_BYTES};
 
 /// A pack that is completely written but not yet synced.
 pub(super) struct WrittenPack {
@@ -51,7 +51,7 @@ impl<'a> Batch<'a> {
     pub(super) fn push(&mut self, digest: Digest, bytes: &[u8], seen: Option<Location>) -> Result<()> {
         if self.checked < bytes.len() {
             let headroom = self.headroom(bytes.len())?;
-            self.checked = bytes.len() + headroom.min(FLOOR_LOOK_EACH);
+            self.checked = bytes.len() + headroom.min(SPACE_CHECK_BYTES);
         }
         self.checked -= bytes.len();
 

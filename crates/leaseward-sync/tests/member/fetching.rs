@@ -8,7 +8,7 @@ use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_sync::format::delta;
 use leaseward_sync::format::frame;
-use leaseward_sync::limits::GIVEN_WITHIN;
+use leaseward_sync::limits::FETCH_FAILURE_REPORTED_AFTER;
 use leaseward_sync::member::{Blob, Report, WantedVersion};
 use leaseward_sync::{EncodedManifest, digest_of};
 
@@ -141,7 +141,11 @@ async fn unavailable_content_is_reported_and_applied_when_it_arrives() {
     let is_refused =
         |report: &Report| matches!(&report.state, SyncState::Rejected { version: 1, why } if why.contains("not here"));
     fixture.until(is_refused).await;
-    assert!(started.elapsed() > GIVEN_WITHIN, "after {:?} the content may still be in transit", started.elapsed());
+    assert!(
+        started.elapsed() > FETCH_FAILURE_REPORTED_AFTER,
+        "after {:?} the content may still be in transit",
+        started.elapsed()
+    );
     fixture.voter.blobs.lock().unwrap().insert(digest_of(b"x"), lost);
     tokio::time::sleep(Duration::from_secs(10)).await;
     fixture.applied("app", 1).await;

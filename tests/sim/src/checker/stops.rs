@@ -24,7 +24,7 @@ impl Checker {
     /// Returns why something stops now, given how many servers and leases there should be, and their TTL.
     pub(crate) fn stop_reason(&self, servers: usize, leases: usize, ttl: Duration) -> Option<String> {
         let inner = self.lock();
-        let holders = inner.holds.values().map(|hold| (Arc::clone(&hold.host), hold.lease.standing()));
+        let holders = inner.holds.values().map(|hold| (Arc::clone(&hold.host), hold.lease.session_status()));
         for (host, status) in inner.agent_sessions.values().cloned().chain(holders) {
             let _entered = simulation::enter(Arc::clone(&host) as Arc<dyn simulation::Host>);
             let left = status.borrow().remaining();

@@ -99,7 +99,7 @@ impl Harness {
         self.heal_workloads();
         self.checker.stop();
         self.until("all voters are there", 60 * SECOND, |harness| {
-            harness.voters().all(|id| harness.replica(id).is_some_and(|replica| replica.reign().is_some()))
+            harness.voters().all(|id| harness.replica(id).is_some_and(|replica| replica.leadership().is_some()))
         });
         self.until("members have the newest versions", FOLLOW_TIMEOUT, |harness| harness.are_members_current());
         self.until("everybody agrees", 60 * SECOND, Self::agree);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use leaseward::ServerName;
-use leaseward_failover::predict::foresee_deaths;
+use leaseward_failover::predict::predict_deaths;
 use leaseward_state::server::{HookStep, Placement, Server};
 use leaseward_state::{Command, State};
 
@@ -187,7 +187,7 @@ impl Harness {
         self.checker.count(if status.spare > 0 { "spare voters lost" } else { "runs without a spare voter" });
 
         // The prediction knows nothing of a missing disk or of a power switch, and promises nothing that it cannot place.
-        let predicted = foresee_deaths(&state, &[name(self.world.machines[lost].host.name())]);
+        let predicted = predict_deaths(&state, &[name(self.world.machines[lost].host.name())]);
         let is_certain = predicted.iter().all(|it| it.to.is_some())
             && self
                 .checker

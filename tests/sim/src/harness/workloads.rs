@@ -55,7 +55,7 @@ impl Harness {
     pub(super) fn voter_tasks(&self) -> Tasks {
         let (workloads, checker, requests) = (self.setup.workloads, self.checker.clone(), Arc::clone(&self.requests));
         Arc::new(move |host, replica| {
-            if let Some(leadership) = replica.reign().filter(|_| workloads.contains(&Workload::Timers)) {
+            if let Some(leadership) = replica.leadership().filter(|_| workloads.contains(&Workload::Timers)) {
                 let replica = replica.clone();
                 tokio::spawn(async move { run_timers(&replica, leadership).await });
             }

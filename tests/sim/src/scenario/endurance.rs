@@ -137,6 +137,8 @@ fn shorter_ttl(harness: &mut Harness) {
     };
     let first = restart(harness);
     harness.run_for(500 * MS);
+    // The agent would stop the server before its timer does.
+    harness.checker.set_stuck(first, true);
     harness.isolate(first, harness.voters(), true);
     wait_for_failover(harness, first);
     harness.end_faults();

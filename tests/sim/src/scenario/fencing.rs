@@ -71,6 +71,8 @@ pub(super) fn machine_late(harness: &mut Harness) {
         }
         let wait = harness.world.draw(1_000, 2_000) * MS;
         harness.run_for(wait);
+        // The agent would stop the server before its timer does.
+        harness.checker.set_stuck(runner, true);
         for voter in harness.voters() {
             harness.cut(runner, voter, true);
         }
@@ -80,19 +82,23 @@ pub(super) fn machine_late(harness: &mut Harness) {
     }
 }
 
-/// A machine receives its order only after the assignment has ended.
+/// A machine receives its order only after the assignment has ended, or when it can no longer renew.
 pub(super) fn late_orders(harness: &mut Harness) {
-    for _ in 0..4 {
+    for receives_order in [true, false, true, false] {
         let before = runner(harness);
         let target = harness.agents().find(|id| *id != before).unwrap_or(before);
         harness.crash(before, true);
         let name = harness.world.machines[target].host.name().to_owned();
         harness.poll_until(8 * SECOND, |harness| harness.placed_on().is_some_and(|machine| machine == name));
-        // The network delays the order until the session has expired.
-        let hosts: Vec<usize> = (0..harness.ops()).collect();
-        harness.isolate(target, hosts, true);
+        if receives_order {
+            // Only the instance's timer could stop it.
+            harness.checker.set_stuck(target, true);
+            harness.voters().for_each(|voter| harness.cut(target, voter, true));
+        } else {
+            harness.isolate(target, 0..harness.ops(), true);
+        }
         harness.boot(before);
-        let time = harness.world.draw(1_300, 1_900) * MS;
+        let time = harness.world.draw(1_300, 1_900) * MS * if receives_order { 2 } else { 1 };
         harness.run_for(time);
         harness.end_faults();
         harness.run_for(2 * SECOND);
@@ -131,4 +137,13 @@ pub(super) fn stuck(harness: &mut Harness) {
         harness.clear_failures();
         harness.run_for(2 * SECOND);
     }
+}
+
+/// An instance cannot be killed when its session ends. Its timer outlasts the agent's wait, so the next session finds it.
+pub(super) fn outlives_session(harness: &mut Harness) {
+    let before = runner(harness);
+    harness.checker.set_stuck(before, true);
+    harness.end_session_of(before);
+    harness.run_for(30 * SECOND);
+    wait_for_failover(harness, before);
 }

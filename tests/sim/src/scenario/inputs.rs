@@ -129,9 +129,10 @@ fn script(harness: &mut Harness) {
 
     let lagging = harness.voters().rev().find(|id| Some(*id) != harness.leader()).unwrap_or_default();
     harness.isolate(lagging, harness.voters().chain([harness.ops()]), true);
-    for key in ["app/read/c", "app/read/d"] {
+    // Long enough for the follower to leave that voter and return to it, even if it was waiting there.
+    for key in ["app/read/c", "app/read/d", "app/read/e", "app/read/f", "app/read/g", "app/read/h"] {
         write_key(harness, key);
-        harness.run_for(500 * MS);
+        harness.run_for(3 * SECOND);
     }
     harness.end_faults();
     catch_up(harness, STEP_TIMEOUT);

@@ -84,7 +84,7 @@ pub(crate) fn start(host: &Arc<Host>, checker: &Checker, replica: &Replica) {
     tokio::spawn(take_status(host.id(), checker.clone(), replica.clone()));
 
     let (replica, runner) = (replica.clone(), power_switch(Arc::clone(host), checker.clone()));
-    let Some(leadership) = replica.reign() else { return };
+    let Some(leadership) = replica.leadership() else { return };
     let mut published = replica.published();
     let (publish, states) = watch::channel(Arc::clone(&published.borrow_and_update().state));
     tokio::spawn(async move { run_fence_hooks(&replica, states, leadership, runner).await });

@@ -26,7 +26,7 @@ pub(crate) fn start(host: Arc<Host>, checker: Checker, replica: &Replica) {
             if is_accepted { Ok(()) } else { Err("the receiver is down".to_owned().into()) }
         })
     });
-    if let Some(leadership) = replica.reign() {
+    if let Some(leadership) = replica.leadership() {
         tokio::spawn(run_notifications(replica.clone(), leadership, send, Arc::new(Vec::new)));
     }
 }

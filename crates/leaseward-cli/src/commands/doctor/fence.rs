@@ -196,7 +196,7 @@ impl Watchdog {
         let Some(device) = device else {
             return unknown("no watchdog configured: use --watchdog DEVICE, or --config with machine.watchdog".into());
         };
-        match watchdog::look(device) {
+        match watchdog::inspect(device) {
             Err(error) => unknown(format!("{}: {error}", device.display())),
             Ok(seen) => {
                 let timeout_ms = seen.timeout.and_then(|time| u64::try_from(time.as_millis()).ok());
@@ -300,7 +300,7 @@ fn plan(trials: usize, allowed: FenceLevel, suspends: bool) -> Vec<Row> {
             left_out(PACKETS, format!("F3 requires F2, but this user only reaches {lower_level}: run as root"))
         }
     });
-    rows.push(match (suspend::look(), suspends) {
+    rows.push(match (suspend::inspect(), suspends) {
         (Err(reason), _) => left_out(SUSPENDED, reason),
         (Ok(_), false) => left_out(SUSPENDED, "this test suspends the machine, so it requires --suspend".into()),
         // Once is enough to see what the clocks do, and takes several seconds.

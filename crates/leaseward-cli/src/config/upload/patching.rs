@@ -23,7 +23,7 @@ const BYTES_MIN: u64 = 48 << 10;
 
 /// Returns whether patches justify the extra requests.
 pub(super) fn is_worthwhile(scanned: &Scanned) -> bool {
-    let sent = scanned.read_now().chain([scanned.spelled().name()]);
+    let sent = scanned.read_now().chain([scanned.encoded_manifest().name()]);
     sent.map(|digest| u64::from(size(scanned, digest))).sum::<u64>() >= BYTES_MIN
 }
 
@@ -36,7 +36,7 @@ pub(super) async fn offer(
 ) -> Result<Option<(Vec<Part>, bool)>, Diagnostic> {
     // Any version can serve as the base.
     let Some(base) = newest(api, set).await? else { return Ok(None) };
-    let next = scanned.spelled().name();
+    let next = scanned.encoded_manifest().name();
     if next != base {
         send(api, scanned, &Part { old: vec![base], new: vec![next] }).await?;
     }

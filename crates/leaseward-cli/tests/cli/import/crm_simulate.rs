@@ -230,7 +230,7 @@ impl Cluster {
         let end = self.now + Duration::from_secs(60);
         while self.now < end {
             let before = self.state.revision();
-            observed.look(&self.state, self.now, UnixMillis(self.now.as_millis() as u64));
+            observed.observe(&self.state, self.now, UnixMillis(self.now.as_millis() as u64));
             let mut plan = plan(&self.state, &observed, self.now, Term(1));
             instances.extend(&mut plan, &self.state, self.now, Term(1));
             plan.commands.into_iter().for_each(|command| drop(self.apply(command)));

@@ -178,7 +178,7 @@ mod timed {
         let (long, short) = (acquire(&cluster, 4 * SECOND).await, acquire(&cluster, 2 * SECOND).await);
         node.inject(&long, Fault::Silent);
         timeout(30 * SECOND, long.cancelled().cancelled()).await.unwrap();
-        let left = long.standing().borrow().remaining();
+        let left = long.session_status().borrow().remaining();
         assert!(!left.is_zero() && left <= SECOND, "{left:?} of the stop budget is left");
         assert_eq!(long.lost().await.reason, LostReason::Expired);
         short.check().unwrap();

@@ -25,7 +25,7 @@ use crate::client::Client;
 use crate::client::acquire::LeaseRequest;
 use crate::client::lease::Lease;
 use crate::error::{Error, Result};
-use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURN_GRACE, TURNS_TRIED_MAX};
+use crate::limits::{DRAIN_SLOT_LOCK_DELAY, DRAIN_SLOT_RETRY, DRAIN_SLOTS_TRIED_MAX, LOAD_BALANCER_TIMEOUT};
 use crate::machine::readiness::Readiness;
 
 /// Acquires drain slots and updates this machine's readiness.
@@ -81,7 +81,7 @@ impl DrainSlots {
             let Some(lease) = requester.wait(slot_count, &released).await else { return };
             granted.send(lease.cancelled()).ok();
             released.cancelled().await;
-            timeout(CHECKER_GONE, readiness.wait_until_back()).await.ok();
+            timeout(LOAD_BALANCER_TIMEOUT, readiness.wait_until_back()).await.ok();
             drop(lease);
         });
 
@@ -102,7 +102,7 @@ impl SlotRequester {
                 Err(error) => warn!(%error, "cannot acquire a drain slot; delaying the config update"),
             }
             is_logged = true;
-            sleep(TURN_AGAIN_AFTER).await;
+            sleep(DRAIN_SLOT_RETRY).await;
         }
         None
     }
@@ -115,10 +115,13 @@ impl SlotRequester {
         let request = |next: u32| -> Result<LeaseRequest> {
             let name = LeaseName::new(format!("config-drain/{}", (hash + u64::from(next)) % u64::from(slot_count)))?;
             let lease = LeaseRequest::new(self.client.clone(), name, self.machine.as_str().to_owned());
-            Ok(lease.stall_limit(std::time::Duration::ZERO).lock_delay(TURN_GRACE).until_cancelled(waits.clone()))
+            Ok(lease
+                .stall_limit(std::time::Duration::ZERO)
+                .lock_delay(DRAIN_SLOT_LOCK_DELAY)
+                .until_cancelled(waits.clone()))
         };
 
-        for next in (0..slot_count.min(TURNS_TRIED_MAX)).filter(|_| slot_count > 1) {
+        for next in (0..slot_count.min(DRAIN_SLOTS_TRIED_MAX)).filter(|_| slot_count > 1) {
             if let Some(lease) = request(next)?.try_acquire().await? {
                 return Ok(lease);
             }
@@ -126,7 +129,7 @@ impl SlotRequester {
 
         // Queues for every slot, because the holder of any one may hang.
         let mut queued = TaskSet::new();
-        for next in 0..slot_count.min(TURNS_TRIED_MAX) {
+        for next in 0..slot_count.min(DRAIN_SLOTS_TRIED_MAX) {
             queued.spawn(request(next)?.acquire());
         }
         let first = queued.join_next().await;

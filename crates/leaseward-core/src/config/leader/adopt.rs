@@ -85,7 +85,7 @@ impl QuorumContent {
         let paths = newest.entries.iter().map(|entry| entry.path.clone());
         let only = (config_set.spec.layout == Layout::Files).then(|| paths.collect());
 
-        let query = async |kind| match self.replica().told(machine.clone(), kind).await {
+        let query = async |kind| match self.replica().query_agent(machine.clone(), kind).await {
             Some(AgentQueryResult::Failed { code, why }) => Err(failed(&code, format!("{machine}: {why}"))),
             Some(result) => Ok(result),
             None => Err(unreachable("timed out waiting for its agent")),

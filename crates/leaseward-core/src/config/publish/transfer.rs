@@ -9,7 +9,7 @@ use leaseward_os::internal::spawn_blocking;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::Code;
 use leaseward_state::config::Digest;
-use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
+use leaseward_sync::limits::{FRAMES_BYTES_MAX, FRAMES_PER_REQUEST_MAX};
 use leaseward_sync::{Scanned, digest_of};
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +32,7 @@ impl Upload {
     pub(super) async fn send(self: &Arc<Self>, client: &Client) -> Result<()> {
         let digests: Vec<_> =
             self.scanned.iter().flat_map(Scanned::digests).chain(self.blobs.keys().copied()).collect();
-        for group in digests.chunks(FRAMES_ASKED_MAX) {
+        for group in digests.chunks(FRAMES_PER_REQUEST_MAX) {
             let mut missing = match client.ask(&RpcRequest::MissingBlobs(group.to_vec()), PUBLISH_STEP_TIMEOUT).await? {
                 RpcResponse::Missing(missing) => missing,
                 other => return Err(unexpected(&other)),

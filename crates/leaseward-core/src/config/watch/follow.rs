@@ -19,7 +19,7 @@ use leaseward_state::internal::{EarlierVersionPoll, Respond};
 use leaseward_state::{Code, Revision, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::{frame, manifest};
-use leaseward_sync::limits::{BLOB_BYTES_MAX, CORRUPT_TRIES, FRAMES_ASKED_MAX};
+use leaseward_sync::limits::{BLOB_BYTES_MAX, CORRUPT_TRIES, FRAMES_PER_REQUEST_MAX};
 use leaseward_sync::member::{Blob, GivenBy, Source};
 use tokio::time::{interval, sleep};
 use tracing::debug;
@@ -229,7 +229,7 @@ impl FileFollower {
         let (mut turn, mut total_bytes) = (0, 0);
 
         while !left.is_empty() {
-            let batch = &left[..left.len().min(FRAMES_ASKED_MAX)];
+            let batch = &left[..left.len().min(FRAMES_PER_REQUEST_MAX)];
             let response = self.source.fetch_many(batch, turn).await;
             let GivenBy { who: voter, given: blobs } =
                 response.map_err(|error| failed(Code::ContentMissing.as_str(), error.to_string()))?;

@@ -159,7 +159,7 @@ async fn report_in_session(
     pending: &mut watch::Receiver<PendingReport>,
     acks: &watch::Sender<ReportAck>,
 ) -> Ended {
-    let (session, mut status) = (keeper.session(), keeper.standing());
+    let (session, mut status) = (keeper.session(), keeper.session_status());
     loop {
         let PendingReport { step, report } = pending.borrow_and_update().clone();
         match client.write(Command::ReportProgram { session, step, report }).await {

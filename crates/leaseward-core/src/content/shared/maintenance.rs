@@ -22,7 +22,7 @@ use super::BlobTable;
 use crate::content::catch_up::manifests;
 use crate::content::{QuorumContent, missing_everywhere};
 use crate::error::{Error, Result};
-use crate::limits::COLLECT_EACH;
+use crate::limits::COLLECT_INTERVAL;
 
 /// How often a node checks whether the table was emptied or set back.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ impl Maintenance {
 
     pub(in crate::content) async fn run(mut self) {
         self.content.replica.ready().await;
-        let period = COLLECT_EACH.min(self.content.retention / 2);
+        let period = COLLECT_INTERVAL.min(self.content.retention / 2);
         let probe = PROBE_INTERVAL.min(period);
         let mut backoff = Backoff::new(probe, period);
         loop {

@@ -3,7 +3,7 @@
 //! `ready` ends our `drain`, but also an operator's drain or maintenance. So it is sent only to a load balancer that
 //! may still hold our `drain`. An unknown one may: an older agent, or one whose data is lost, could have drained it.
 //!
-//! Each backend probes separately from the same address, so `ready` is repeated for [`CHECKER_GONE`].
+//! Each backend probes separately from the same address, so `ready` is repeated for [`LOAD_BALANCER_TIMEOUT`].
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use crate::limits::CHECKER_GONE;
+use crate::limits::LOAD_BALANCER_TIMEOUT;
 
 #[derive(Debug, Default)]
 pub(super) struct AgentCheck {
@@ -55,10 +55,10 @@ impl AgentCheck {
 
         // Without a marker, the load balancer may still hold a `drain` for any of its backends.
         let now = Instant::now();
-        self.resuming.retain(|_, series| now - series.end < CHECKER_GONE);
+        self.resuming.retain(|_, series| now - series.end < LOAD_BALANCER_TIMEOUT);
         let series = self.resuming.entry(from).or_insert(now..now);
         series.end = now;
-        if now - series.start < CHECKER_GONE {
+        if now - series.start < LOAD_BALANCER_TIMEOUT {
             return "ready up\n";
         }
 

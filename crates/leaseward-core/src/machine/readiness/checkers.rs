@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use leaseward_state::SetName;
 use tokio::time::Instant;
 
-use crate::limits::{CHECKER_GONE, PROBES_TO_FALL, PROBES_TO_RISE};
+use crate::limits::{LOAD_BALANCER_TIMEOUT, PROBES_TO_FALL, PROBES_TO_RISE};
 
 /// The source of a probe. An HTTP probe and an agent check from the same host count separately.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ pub(super) struct Checkers(BTreeMap<Checker, ProbeHistory>);
 
 impl Checkers {
     pub(super) fn record(&mut self, checker: Checker, drain: bool) {
-        self.0.retain(|_, history| history.at.elapsed() < CHECKER_GONE);
+        self.0.retain(|_, history| history.at.elapsed() < LOAD_BALANCER_TIMEOUT);
         let before = self.0.get(&checker);
         let times =
             before.filter(|history| history.drain == drain).map_or(1, |history| history.times.saturating_add(1));
@@ -57,7 +57,7 @@ impl Checkers {
     }
 
     fn probing(&self) -> impl Iterator<Item = (&Checker, &ProbeHistory)> {
-        self.0.iter().filter(|(_, history)| history.at.elapsed() < CHECKER_GONE)
+        self.0.iter().filter(|(_, history)| history.at.elapsed() < LOAD_BALANCER_TIMEOUT)
     }
 
     /// Returns whether all load balancers that see this set's drain have stopped their traffic. Returns false before
@@ -114,7 +114,7 @@ mod tests {
                 [serves, in_transition, in_transition, drained]
             );
             assert_eq!([false, false, true].map(&mut probe_result), [in_transition, serves, in_transition]);
-            tokio::time::advance(CHECKER_GONE).await;
+            tokio::time::advance(LOAD_BALANCER_TIMEOUT).await;
             assert!(checkers.not_restored().is_empty());
         }
     }

@@ -1,7 +1,7 @@
 //! Tests probe responses, and what a draining machine waits for.
 
 use super::*;
-use crate::limits::{CHECKER_GONE, PROBES_TO_FALL};
+use crate::limits::{LOAD_BALANCER_TIMEOUT, PROBES_TO_FALL};
 
 /// Returns a machine that is not new.
 fn initialized(ports: Vec<u16>) -> Arc<Readiness> {
@@ -158,15 +158,15 @@ async fn drain_waits_a_bounded_time_for_each_load_balancer() {
     let set = SetName::new("app").unwrap();
     let began = Instant::now();
     // A load balancer that has not seen the drain is awaited until the time limit.
-    readiness.leave(&set, CHECKER_GONE / 2).await;
-    assert_eq!(began.elapsed(), CHECKER_GONE / 2);
+    readiness.leave(&set, LOAD_BALANCER_TIMEOUT / 2).await;
+    assert_eq!(began.elapsed(), LOAD_BALANCER_TIMEOUT / 2);
     // Without probes, no load balancer is known to have seen the drain.
-    readiness.leave(&set, CHECKER_GONE * 2).await;
-    assert_eq!(began.elapsed(), CHECKER_GONE / 2 + CHECKER_GONE * 2);
+    readiness.leave(&set, LOAD_BALANCER_TIMEOUT * 2).await;
+    assert_eq!(began.elapsed(), LOAD_BALANCER_TIMEOUT / 2 + LOAD_BALANCER_TIMEOUT * 2);
     readiness.now().checkers.record(Checker::Agent([127, 0, 0, 1].into()), true);
     let began = Instant::now();
-    readiness.leave(&set, CHECKER_GONE).await;
-    assert!(began.elapsed() < CHECKER_GONE);
+    readiness.leave(&set, LOAD_BALANCER_TIMEOUT).await;
+    assert!(began.elapsed() < LOAD_BALANCER_TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]

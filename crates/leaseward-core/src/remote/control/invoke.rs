@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use crate::limits::CONTROL_QUESTIONS_MAX;
+use crate::limits::CONTROL_CALLS_MAX;
 use crate::remote::control::request::{ResponseParser, SHELL, ScriptRequest, ScriptResponse, State, Verb, state};
 use crate::remote::near::describe_exit;
 use crate::remote::sentinel::tail_line;
@@ -43,7 +43,7 @@ pub(crate) enum ScriptError {
 
 impl ScriptClient {
     pub(crate) fn new(ssh: Ssh, control: String) -> Self {
-        Self { ssh, control, permits: Arc::new(Semaphore::new(CONTROL_QUESTIONS_MAX)), last_response: Arc::default() }
+        Self { ssh, control, permits: Arc::new(Semaphore::new(CONTROL_CALLS_MAX)), last_response: Arc::default() }
     }
 
     /// Returns the send time of the newest request that got a response.

@@ -56,7 +56,7 @@ pub fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> Bo
             why: format!("{}: {error}", config.data.display()),
         })?;
         let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
-        let reporter = spawn(crate::agent::reports::send(client.clone(), queue));
+        let reporter = spawn(crate::agent::reports::send_reports(client.clone(), queue));
         let script_client = ScriptClient::new(config.ssh.clone(), config.control.clone());
         let file = SessionFile::in_dir(&config.data);
         let mut manager = Manager {
@@ -260,7 +260,7 @@ impl Manager {
             self.config.poll.min(self.config.ttl / 3),
             self.probe_timeout(),
         ));
-        let mut session_status = keeper.standing();
+        let mut session_status = keeper.session_status();
         let began = Instant::now();
         let mut is_stopping = false;
         loop {
@@ -333,7 +333,7 @@ impl Manager {
                     });
                 }
                 Some(older) => drop(older.desired.send_replace(DesiredState::Kill)),
-                None => self.start_controller(order.server.clone(), order.token, desired, keeper.standing()),
+                None => self.start_controller(order.server.clone(), order.token, desired, keeper.session_status()),
             }
         }
 
@@ -350,7 +350,7 @@ impl Manager {
             match self.controllers.get(&server) {
                 Some(controller) if *controller.desired.borrow() == DesiredState::Kill => {}
                 Some(controller) => drop(controller.desired.send_replace(DesiredState::Kill)),
-                None => self.start_controller(server, token, DesiredState::Kill, keeper.standing()),
+                None => self.start_controller(server, token, DesiredState::Kill, keeper.session_status()),
             }
         }
     }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use leaseward_state::Code;
 
-use crate::limits::{CONTROL_ANSWER_BYTES_MAX, NOISE_BYTES_MAX};
+use crate::limits::{CONTROL_OUTPUT_BYTES_MAX, LOGIN_OUTPUT_BYTES_MAX};
 use crate::remote::sentinel::find;
 
 /// The command that runs on the remote machine.
@@ -140,8 +140,8 @@ impl ResponseParser {
             return Ok(Some(response));
         }
         let (size, limit) = match begin {
-            Some(at) => (self.seen.len() - at, CONTROL_ANSWER_BYTES_MAX),
-            None => (self.seen.len(), NOISE_BYTES_MAX),
+            Some(at) => (self.seen.len() - at, CONTROL_OUTPUT_BYTES_MAX),
+            None => (self.seen.len(), LOGIN_OUTPUT_BYTES_MAX),
         };
         if size > limit {
             return Err(format!(

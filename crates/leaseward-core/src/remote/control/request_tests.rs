@@ -72,7 +72,7 @@ fn invalid_variable_names_are_refused() {
 #[test]
 fn endless_response_is_rejected() {
     let mut parser = ResponseParser::new("n1");
-    let refused = (0..NOISE_BYTES_MAX).find_map(|_| parser.feed(&[b'x'; 1_000]).err()).expect("refused");
+    let refused = (0..LOGIN_OUTPUT_BYTES_MAX).find_map(|_| parser.feed(&[b'x'; 1_000]).err()).expect("refused");
     assert!(refused.starts_with("LW0375"), "{refused}");
 }
 

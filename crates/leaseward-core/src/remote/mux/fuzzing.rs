@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::yield_now;
 
 use super::{Dial, handle_frame};
-use crate::limits::{CARRIED_MAX, FRAMES_TO_SSH_MAX, WINDOW_BYTES};
+use crate::limits::{FRAMES_TO_SSH_MAX, TUNNEL_CONNECTIONS_MAX, WINDOW_BYTES};
 use crate::remote::frame::Frame;
 
 /// Voter 0 discards its input. The others refuse connections.
@@ -43,7 +43,7 @@ pub(crate) async fn check(frames: &[Frame]) {
                 Err(error) => assert!(error.is_cancelled(), "{error}"),
             }
         }
-        assert!(channels.len() <= CARRIED_MAX);
+        assert!(channels.len() <= TUNNEL_CONNECTIONS_MAX);
         for channel in channels.values() {
             assert!(channel.buffered.load(Ordering::Relaxed).max(channel.window.available_permits()) <= WINDOW_BYTES);
         }

@@ -45,7 +45,7 @@ pub(super) async fn extend_deadlines(supervisor: impl Supervise, mut status: wat
 
 /// Renews the session of a stopping agent, so that its servers have a whole TTL for the next agent to start.
 pub(super) async fn renew_last(supervisor: &impl Supervise, keeper: &Keeper) {
-    let mut status = keeper.standing();
+    let mut status = keeper.session_status();
     status.mark_unchanged();
     keeper.renew_now();
     let renewal = async {

@@ -44,7 +44,7 @@ type Instance = (ServerName, FencingToken);
 /// lost.
 pub(super) async fn prepare_hand_over(requests: &Requests, client: Client, machine: &MachineName, keeper: &Keeper) {
     requests.hand_over_requested().await;
-    let hosts_service = keeper.standing().borrow().held.keys().any(|lease| lease.service().is_some());
+    let hosts_service = keeper.session_status().borrow().held.keys().any(|lease| lease.service().is_some());
     if hosts_service {
         step_down(&client, machine, None).await;
     }
@@ -92,8 +92,8 @@ impl<'a> HandOver<'a> {
         // A graceful stop can take longer than the TTL, so deadlines are still extended. If renewals fail, the last
         // third of the TTL is reserved for stopping all servers at once.
         let mut renewals = TaskSet::new();
-        renewals.spawn(extend_deadlines(self.supervisor.clone(), keeper.standing()));
-        let (status, out_of_time, reserve) = (keeper.standing(), self.out_of_time.clone(), keeper.ttl() / 3);
+        renewals.spawn(extend_deadlines(self.supervisor.clone(), keeper.session_status()));
+        let (status, out_of_time, reserve) = (keeper.session_status(), self.out_of_time.clone(), keeper.ttl() / 3);
         renewals.spawn(async move {
             let spare = || status.borrow().remaining().checked_sub(reserve);
             while let Some(spare) = spare() {
@@ -106,7 +106,7 @@ impl<'a> HandOver<'a> {
         // The capacity is withdrawn before any end is reported, or the planner could send the servers back.
         open.profile.capacity = Some(0);
         let withdraw =
-            update_profile(self.client.another(), Command::OpenMachine(open), keeper.standing(), keeper.ttl());
+            update_profile(self.client.another(), Command::OpenMachine(open), keeper.session_status(), keeper.ttl());
         let is_connected = self.client.within(REQUEST_TIMEOUT + self.client.allowance(), withdraw).await.is_some();
         if is_connected {
             // Otherwise their dependents would be started elsewhere while they still seem to run.
@@ -220,5 +220,5 @@ fn prerequisites(specs: &BTreeMap<ServerName, ServerSpec>, server: &ServerName) 
 /// Returns the instances that the cluster has assigned to this session.
 async fn assigned(keeper: &Keeper) -> Vec<Instance> {
     keeper.renewed(REQUEST_TIMEOUT).await;
-    keeper.standing().borrow().held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect()
+    keeper.session_status().borrow().held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect()
 }

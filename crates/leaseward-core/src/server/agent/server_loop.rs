@@ -91,19 +91,19 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
             client.sharing(),
             machine.clone(),
             keeper.ttl(),
-            keeper.standing(),
+            keeper.session_status(),
             publish,
             extend,
         ));
         helpers.spawn(held_mounts::follow(reporter, supervisor.clone(), views.clone()));
-        helpers.spawn(extend_deadlines(supervisor.clone(), keeper.standing()));
+        helpers.spawn(extend_deadlines(supervisor.clone(), keeper.session_status()));
 
         let (now, mut client_scans) = (Instant::now(), interval(CLIENTS_EVERY));
         client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             context,
             reconciler: Reconciler::new(machine.clone(), keeper.session(), adopted, now),
-            status: keeper.standing(),
+            status: keeper.session_status(),
             views,
             units,
             next_pass: now,

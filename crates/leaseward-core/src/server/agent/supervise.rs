@@ -175,7 +175,7 @@ impl Supervise for Supervisor {
     }
 
     async fn watch_addresses(&self, spec: &ServerSpec) {
-        self.keep_an_eye_on(spec).await;
+        self.monitor_for_failover(spec).await;
     }
 
     fn connections(&self, ip: IpAddr) -> Vec<(SocketAddr, SocketAddr)> {

@@ -123,7 +123,7 @@ impl Fencer<'_> {
         loop {
             let state = Arc::clone(&states.borrow_and_update());
             let since = began.elapsed();
-            observed.look(&state, since, state.now());
+            observed.observe(&state, since, state.now());
 
             self.cancel_needless(&state);
             self.start_due(&state, brake(&state, &observed, since).is_some());

@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use super::write::{Completion, ReadError, Sink, Source, write};
 use crate::content::QuorumContent;
 use crate::error::{Error, Result};
-use crate::limits::{BACKUP_LEADER_TIMEOUT, MADE_LOOK_EACH, MADE_WITHIN};
+use crate::limits::{BACKUP_LEADER_TIMEOUT, DELTA_APPLY_TIMEOUT, DELTA_POLL_INTERVAL};
 
 /// The size of one chunk of the stream, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -127,10 +127,10 @@ impl Nodes {
         let error = loop {
             match self.content.frames_from_peers(digests).await {
                 Ok(frames) => return Ok(frames),
-                Err(error) if Instant::now() >= *self.built_by.get_or_init(|| Instant::now() + MADE_WITHIN) => {
+                Err(error) if Instant::now() >= *self.built_by.get_or_init(|| Instant::now() + DELTA_APPLY_TIMEOUT) => {
                     break error;
                 }
-                Err(_) => sleep(MADE_LOOK_EACH).await,
+                Err(_) => sleep(DELTA_POLL_INTERVAL).await,
             }
         };
 

@@ -335,7 +335,7 @@ fn check_same_cluster(data: &Path, cluster: u128) -> Result<(), BackupError> {
 }
 
 fn state_of_generation(state: &State, generation: Generation) -> Result<State, BackupError> {
-    state.anew_as(generation, UnixMillis(wall_millis())).ok_or_else(|| {
+    state.restored_as(generation, UnixMillis(wall_millis())).ok_or_else(|| {
         BackupError::Unfit(format!("generation {} is out of range for fencing tokens after this backup", generation.0))
     })
 }

@@ -90,7 +90,7 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
 /// Has the service's likely next machine prepare, so that it probes the addresses while the old lease runs out.
 fn prepare(round: &mut Round<'_>, service: &ServiceName, (name, server): Member<'_>) {
     let (state, term) = (round.state, round.term);
-    if let Some(assignment) = server.assignment().filter(|_| server.is_staying() && server.heir().is_none())
+    if let Some(assignment) = server.assignment().filter(|_| server.is_staying() && server.failover_target().is_none())
         && state.machine(&assignment.machine).is_some_and(|machine| machine.suspected.is_some())
         && state.pause_of(server).is_none()
         && let Ok(host) = state.successor(service, |host| companion_fit(state, service, host) == CompanionFit::Healthy)

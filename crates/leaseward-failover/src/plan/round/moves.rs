@@ -35,7 +35,7 @@ fn prepare(round: &mut Round<'_>, (name, server): Member<'_>, assignment: &Assig
         let has_link = link.is_none_or(|link| link.fault.severity() == Severity::Unproven);
         (target.readiness != Readiness::Preparing && has_link) || choice.fit.contains(&target.machine)
     };
-    if server.heir().is_some_and(stays) {
+    if server.failover_target().is_some_and(stays) {
         return;
     }
 

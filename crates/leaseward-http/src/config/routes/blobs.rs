@@ -19,12 +19,12 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::config::model::MissingBlobs;
 use crate::extract::{Body, NoParams, Params, Write, bytes, digest, not_found};
-use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, NAMES_BYTES_MAX};
+use crate::limits::{BLOB_BYTES_MAX, DIGEST_LIST_BYTES_MAX, FRAMES_BYTES_MAX};
 use crate::problem;
 use crate::response::Fault;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
-    let names = OpenApiRouter::new().routes(routes!(missing)).layer(DefaultBodyLimit::max(NAMES_BYTES_MAX));
+    let names = OpenApiRouter::new().routes(routes!(missing)).layer(DefaultBodyLimit::max(DIGEST_LIST_BYTES_MAX));
     let blobs = OpenApiRouter::new().routes(routes!(put, get)).layer(DefaultBodyLimit::max(BLOB_BYTES_MAX));
     let frames = OpenApiRouter::new().routes(routes!(put_many)).layer(DefaultBodyLimit::max(FRAMES_BYTES_MAX));
     names.merge(blobs).merge(frames).routes(routes!(replication))

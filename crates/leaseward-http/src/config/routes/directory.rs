@@ -51,7 +51,7 @@ async fn directory(
     }
     if is_connected
         && let Some(AgentQueryResult::Lines(lines)) =
-            api.replica.told(machine.clone(), AgentQueryKind::Directory(set.clone())).await
+            api.replica.query_agent(machine.clone(), AgentQueryKind::Directory(set.clone())).await
     {
         let private_mode =
             if state.feature_level() >= SET_PLACES { private_mode(&api, &machine, set).await } else { None };
@@ -62,7 +62,7 @@ async fn directory(
 }
 
 async fn private_mode(api: &Api, machine: &MachineName, set: SetName) -> Option<String> {
-    let line = async |query| match api.replica.told(machine.clone(), query).await? {
+    let line = async |query| match api.replica.query_agent(machine.clone(), query).await? {
         AgentQueryResult::Lines(mut lines) => lines.pop(),
         _ => None,
     };

@@ -147,7 +147,7 @@ impl<'a> Member<'a> {
     }
 
     async fn query(&self, kind: AgentQueryKind) -> Result<AgentQueryResult, Fault> {
-        match self.api.replica.told(self.machine.clone(), kind).await {
+        match self.api.replica.query_agent(self.machine.clone(), kind).await {
             Some(AgentQueryResult::Failed { code, why }) => {
                 Err(problem::with_code(&code, format!("{}: {why}", self.machine)).into())
             }

@@ -77,7 +77,7 @@ fn delay_may_have_ended(state: &State, lease: &LeaseName, after: Revision) -> bo
         candidates = candidates.saturating_sub(with_events as u64);
     }
     candidates > 0
-        && match state.ledger().rev().find_map(|recorded| grant_end(&recorded.event, lease)) {
+        && match state.event_history().rev().find_map(|recorded| grant_end(&recorded.event, lease)) {
             Some(reason) => reason != GrantEnd::Released,
             None => state.compacted() > Revision(0),
         }

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use futures_util::future::join_all;
-use leaseward_raft::limits::PRINTED_WITHIN;
+use leaseward_raft::limits::AGENT_QUERY_TIMEOUT;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
 use leaseward_state::internal::instance_name;
 use leaseward_state::{Code, MachineName, ServerName, State as ClusterState};
@@ -15,7 +15,7 @@ use utoipa_axum::routes;
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Freshness, Params, name, not_found};
-use crate::limits::{LINES_USUAL, LOGGED_INSTANCES_MAX};
+use crate::limits::{LOG_LINES_DEFAULT, LOGGED_INSTANCES_MAX};
 use crate::model::Problem;
 use crate::problem;
 use crate::response::{At, Fault};
@@ -56,7 +56,7 @@ async fn printed(
     let state = api.read(&fresh).await?;
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
 
-    let lines = params.lines.unwrap_or(LINES_USUAL);
+    let lines = params.lines.unwrap_or(LOG_LINES_DEFAULT);
     let machine: MachineName = match &params.machine {
         Some(machine) => name(machine)?,
         None if state.is_per_machine(&server) => {
@@ -110,7 +110,7 @@ async fn fetch(
     if state.machine(machine).is_none_or(|at| at.session.is_none()) {
         return Err(unreachable("its agent is not connected".into()).into());
     }
-    match api.replica.told(machine.clone(), AgentQueryKind::Printed { server: server.clone(), lines }).await {
+    match api.replica.query_agent(machine.clone(), AgentQueryKind::Printed { server: server.clone(), lines }).await {
         Some(AgentQueryResult::Lines(lines)) => Ok(lines),
         Some(AgentQueryResult::Failed { code, why }) => {
             Err(problem::with_code(&code, format!("{machine}: {why}")).into())
@@ -119,7 +119,8 @@ async fn fetch(
         Some(_) if state.server(server).is_some_and(|it| it.last_machine.as_ref() == Some(machine)) => Ok(Vec::new()),
         Some(_) => Err(problem::of(Code::NotFound, format!("{server} has no logs on {machine}")).into()),
         None => {
-            Err(unreachable(format!("timed out after {} s waiting for its agent", PRINTED_WITHIN.as_secs())).into())
+            Err(unreachable(format!("timed out after {} s waiting for its agent", AGENT_QUERY_TIMEOUT.as_secs()))
+                .into())
         }
     }
 }

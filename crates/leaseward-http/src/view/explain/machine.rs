@@ -67,7 +67,7 @@ fn connection(explanation: &mut Explanation, state: &State, name: &MachineName, 
             .because(format!("its agent opened session {} at {since}, with a time to live of {ttl}", session.id));
         explanation.hint(format!("leaseward whatif machine {name} down"), "predict the effect of losing the machine");
     } else {
-        let end = state.ledger().rev().find_map(|recorded| match &recorded.event {
+        let end = state.event_history().rev().find_map(|recorded| match &recorded.event {
             Event::SessionEnded { owner: Owner::Machine(owner), why, .. } if owner == name => {
                 Some(*why).filter(|_| recorded.at == machine.since)
             }

@@ -14,7 +14,7 @@ use super::descendants::{self, DescendantReaper};
 use super::test_network::TestNetwork;
 use super::{Attack, Cgroup, ExtraCondition, Fault, WORD};
 use crate::limits::{
-    ATTACK_FIRST_DEADLINE, ATTACK_FIRST_DEADLINE_MAX, ATTACK_MISSES_MAX, ATTACK_PATIENCE, ATTACK_SERVERS_MAX,
+    ATTACK_FIRST_DEADLINE, ATTACK_FIRST_DEADLINE_MAX, ATTACK_MISSES_MAX, ATTACK_SERVERS_MAX, ATTACK_STEP_TIMEOUT,
 };
 
 /// What an attack did to one server.
@@ -124,7 +124,7 @@ impl Arena {
         };
 
         // Clean up whatever the outcome. The processes go first, because only an empty cgroup can be removed.
-        let ended = reaper.end(ATTACK_PATIENCE);
+        let ended = reaper.end(ATTACK_STEP_TIMEOUT);
         drop(cgroup);
         let _ = std::fs::remove_dir_all(&dir);
         ended.map_err(|left| Fault::Broken(format!("processes {left:?} did not exit after SIGKILL")))?;

@@ -25,15 +25,18 @@ pub struct Suspend {
     alarm: PathBuf,
 }
 
+#[doc(hidden)]
+pub use inspect as look;
+
 /// Checks that this machine can be suspended and woken again.
 ///
 /// # Errors
 /// Why it cannot.
-pub fn look() -> Result<Suspend, String> {
-    inspect(Path::new("/sys"))
+pub fn inspect() -> Result<Suspend, String> {
+    inspect_at(Path::new("/sys"))
 }
 
-fn inspect(sys: &Path) -> Result<Suspend, String> {
+fn inspect_at(sys: &Path) -> Result<Suspend, String> {
     let (state, alarm) = (sys.join("power/state"), sys.join("class/rtc/rtc0/wakealarm"));
     let supported = fs::read_to_string(&state).unwrap_or_default();
     // The lightest sleep state stops the same clocks as the deepest, and more machines wake from it.
@@ -144,7 +147,7 @@ mod tests {
     }
 
     fn sleep_state(sys: &tempfile::TempDir) -> Result<&'static str, String> {
-        inspect(sys.path())
+        inspect_at(sys.path())
             .map(|suspend| suspend.sleep_state)
             .map_err(|reason| reason.replace(sys.path().to_str().unwrap(), "/sys"))
     }
@@ -170,7 +173,7 @@ mod tests {
     #[test]
     fn wake_alarm_is_set_and_cleared() {
         let sys = sys(Some("freeze\n"), Some(0o600));
-        let suspend = inspect(sys.path()).unwrap();
+        let suspend = inspect_at(sys.path()).unwrap();
         let past = BootInstant::now() + Duration::from_secs(60);
         let slept = suspend.sleep_past(past).unwrap();
         assert!(!slept.covers(past), "{slept:?}");

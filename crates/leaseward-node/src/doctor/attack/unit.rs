@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::descendants::DescendantReaper;
 use super::{Cell, Fault, Trial, WORD, victim};
-use crate::limits::{ATTACK_LEASE, ATTACK_PATIENCE};
+use crate::limits::{ATTACK_LEASE, ATTACK_STEP_TIMEOUT};
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::family;
 use crate::shim::launch::spares::Spares;
@@ -74,7 +74,7 @@ pub fn attack_units(
         let trial = TestUnit::create(exe, &dir.join(format!("unit-{n}")), ATTACKS[index].0)
             .and_then(|unit| runtime.block_on(unit.attack(exe, abandon)));
         reaper
-            .end(ATTACK_PATIENCE)
+            .end(ATTACK_STEP_TIMEOUT)
             .map_err(|remaining| Fault::Broken(format!("processes {remaining:?} did not exit")))?;
         results[index].push(trial?);
     }
@@ -138,7 +138,7 @@ impl TestUnit {
     async fn attack(&self, exe: &Path, abandon: &AtomicBool) -> Result<Trial, Fault> {
         let check_abandoned = || if abandon.load(Ordering::Relaxed) { Err(Fault::Abandoned) } else { Ok(()) };
         let running = self.start(exe).await?;
-        let until = BootInstant::now() + ATTACK_PATIENCE;
+        let until = BootInstant::now() + ATTACK_STEP_TIMEOUT;
         while !self.is_busy() {
             check_abandoned()?;
             if until < BootInstant::now() {
@@ -164,7 +164,7 @@ impl TestUnit {
             UnitAttack::Plain | UnitAttack::WithoutSystemd => {}
         }
 
-        while !self.run.cgroup.is_empty() && BootInstant::now() < deadline + ATTACK_PATIENCE {
+        while !self.run.cgroup.is_empty() && BootInstant::now() < deadline + ATTACK_STEP_TIMEOUT {
             check_abandoned()?;
             sleep(Duration::from_millis(1)).await;
         }

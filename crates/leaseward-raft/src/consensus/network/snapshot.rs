@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use crate::consensus::outgoing_snapshots::Outgoing;
-use crate::limits::{SNAPSHOT_CHUNK_TIMEOUT_MIN, SNAPSHOT_INSTALL_BYTES_PER_SECOND, SNAPSHOT_PIECE_BYTES};
+use crate::limits::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_CHUNK_TIMEOUT_MIN, SNAPSHOT_INSTALL_BYTES_PER_SECOND};
 use crate::net::links::Links;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::runtime::background::may_block;
@@ -82,7 +82,7 @@ impl SnapshotSender {
         let (mut logged_at, is_resumed) = (Instant::now(), at > 0);
         while at < size {
             self.outgoing.set_progress(self.node, Some((at, size)));
-            let mut bytes = vec![0; SNAPSHOT_PIECE_BYTES.min((size - at) as usize)];
+            let mut bytes = vec![0; SNAPSHOT_CHUNK_BYTES.min((size - at) as usize)];
             may_block(|| file.read_exact_at(&mut bytes, at)).map_err(unreadable)?;
             let length = bytes.len() as u64;
             match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }, chunk_timeout)

@@ -10,7 +10,7 @@ use leaseward_state::tls::{Authority, TlsChange};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::limits::{CERTIFICATE_CHECK_EACH, HELLO_TIMEOUT};
+use crate::limits::{CERTIFICATE_CHECK_INTERVAL, HELLO_TIMEOUT};
 use crate::net::connector::Connector;
 use crate::net::wire::{RpcRequest, RpcResponse};
 use crate::replica::certificates::Certificates;
@@ -34,7 +34,7 @@ pub(crate) async fn run(weak: Weak<Certificates>, tls: Tls) {
             Err(_) => {}
         }
         drop(certificates);
-        sleep(CERTIFICATE_CHECK_EACH).await;
+        sleep(CERTIFICATE_CHECK_INTERVAL).await;
     }
 }
 

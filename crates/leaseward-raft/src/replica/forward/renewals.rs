@@ -20,7 +20,7 @@ use leaseward_state::session::Owner;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::limits::{RENEWALS_WAITING_MAX, RENEWED_NAMED_MAX};
+use crate::limits::{RENEWALS_WAITING_MAX, ROUND_SESSIONS_MAX};
 use crate::net::wire::{Renewal, Renewed};
 use crate::replica::forward::Forwarder;
 
@@ -35,7 +35,7 @@ const MACHINES_MIN: usize = 50;
 const RETRY_DIVISOR: u32 = 5;
 
 /// Renewals in one batch. A round can still name the sessions of several batches (rule R4).
-const BATCH_MAX: usize = RENEWED_NAMED_MAX / 4;
+const BATCH_MAX: usize = ROUND_SESSIONS_MAX / 4;
 
 /// How often the machines that no longer renew through this node are pruned.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(5);

@@ -97,7 +97,8 @@ impl Space {
     }
 }
 
-fn unwrapped(command: &Command) -> &Command {
+/// Returns a command without its caller.
+pub(crate) fn unwrapped(command: &Command) -> &Command {
     match command {
         Command::As { command, .. } | Command::Authorized { command, .. } => unwrapped(command),
         _ => command,

@@ -15,7 +15,7 @@ use openraft::ChangeMembers;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use crate::limits::{ANNOUNCE_EACH, HELLO_TIMEOUT};
+use crate::limits::{ADDRESS_ANNOUNCE_INTERVAL, HELLO_TIMEOUT};
 use crate::net::connection::Connection;
 use crate::net::links::Links;
 use crate::net::wire::{Hello, Purpose, RpcRequest, RpcResponse};
@@ -60,7 +60,7 @@ pub(crate) async fn run(weak: Weak<Members>, on_disk: Membership, join: Vec<Stri
         }
 
         drop(members);
-        sleep(ANNOUNCE_EACH).await;
+        sleep(ADDRESS_ANNOUNCE_INTERVAL).await;
     }
 }
 
@@ -96,7 +96,7 @@ impl Members {
         let Ok(_one_at_a_time) = self.changing.try_lock() else { return };
         let Some(new) = self.view.membership().nodes.get(&id).and_then(|old| moved(old, actual)) else { return };
         let change = self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, new)])));
-        if let Ok(Ok(())) = timeout(ANNOUNCE_EACH + self.view.commit_allowance(), change).await {
+        if let Ok(Ok(())) = timeout(ADDRESS_ANNOUNCE_INTERVAL + self.view.commit_allowance(), change).await {
             info!(node = id, address = actual.peer_address, "recorded a node's new address");
         }
     }

@@ -19,7 +19,7 @@ use tracing::warn;
 
 use crate::consensus::confirm::is_quorum;
 use crate::legacy;
-use crate::limits::{RECALL_MISSED_AFTER, SILENT_MAX};
+use crate::limits::{PEER_WAIT_LOGGED_AFTER, SILENT_MAX};
 use crate::net::connection::{CallError, Connection};
 use crate::net::wire::{Hello, NodeStatus, RpcRequest, RpcResponse};
 use crate::replica::local::exchange;
@@ -185,7 +185,7 @@ impl Members {
                 return true;
             }
 
-            if started.elapsed() >= RECALL_MISSED_AFTER && !std::mem::replace(&mut warned, true) {
+            if started.elapsed() >= PEER_WAIT_LOGGED_AFTER && !std::mem::replace(&mut warned, true) {
                 warn!(
                     missed = ?check.missed(false).keys(),
                     ?join,

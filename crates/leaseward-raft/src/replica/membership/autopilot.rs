@@ -21,7 +21,7 @@ use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use crate::limits::{ASK_NODES_EACH, CONNECT_WAIT, GONE_SHARE, MISSED_AFTER, STEADY_SHARE};
+use crate::limits::{CONNECT_WAIT, GONE_SHARE, MISSED_AFTER, NODE_STATUS_INTERVAL, STEADY_SHARE};
 use crate::net::connection::CallError;
 use crate::net::wire::{MemberChange, NodeStatus, Purpose, RpcRequest, RpcResponse};
 use crate::replica::local::PROBE_TIMEOUT;
@@ -91,7 +91,7 @@ pub(crate) async fn run(weak: Weak<Members>) {
     let mut peers: BTreeMap<NodeId, PeerHealth> = BTreeMap::new();
     let (mut recent, mut links_checked) = (RecentContent::default(), None);
     loop {
-        sleep(ASK_NODES_EACH).await;
+        sleep(NODE_STATUS_INTERVAL).await;
         let Some(members) = weak.upgrade() else { return };
         let Some(core) = members.view.core() else { continue };
         if links_checked.is_none_or(|at: Instant| at.elapsed() >= LINKS_CHECK_INTERVAL) {
@@ -146,7 +146,7 @@ impl Members {
         let state = || self.view.state();
         loop {
             // Probing an unreachable node takes a second or two, so sampling continues meanwhile.
-            let probed = match timeout(ASK_NODES_EACH, probes.join_next()).await {
+            let probed = match timeout(NODE_STATUS_INTERVAL, probes.join_next()).await {
                 Ok(Some(probed)) => probed,
                 Ok(None) => return,
                 Err(_) => {

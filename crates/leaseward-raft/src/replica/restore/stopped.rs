@@ -76,7 +76,7 @@ impl Transition {
 
 pub(super) fn next_state(state: &State, generation: u16, at: UnixMillis) -> Result<State, StartError> {
     let out_of_range = || format!("generation {generation} is out of range for fencing tokens");
-    state.anew_as(Generation(generation), at).ok_or_else(|| refused(Code::BadValue, out_of_range()))
+    state.restored_as(Generation(generation), at).ok_or_else(|| refused(Code::BadValue, out_of_range()))
 }
 
 pub(super) fn generation_of(cluster: u128) -> u16 {

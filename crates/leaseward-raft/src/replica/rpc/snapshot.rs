@@ -6,7 +6,7 @@ use leaseward_state::Code;
 use openraft::{Snapshot, SnapshotMeta};
 use tracing::{error, warn};
 
-use crate::limits::SNAPSHOT_PIECE_BYTES;
+use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use crate::net::wire::RpcResponse;
 use crate::replica::log::RaftLog;
 use crate::replica::rpc::{PeerServer, failed};
@@ -52,7 +52,7 @@ impl PeerServer {
     }
 
     pub(super) async fn snapshot_chunk(&self, transfer: String, offset: u64, bytes: Vec<u8>) -> RpcResponse {
-        if !is_plain(&transfer) || bytes.len() > SNAPSHOT_PIECE_BYTES {
+        if !is_plain(&transfer) || bytes.len() > SNAPSHOT_CHUNK_BYTES {
             return failed(Code::MalformedMessage, "the snapshot chunk is too large or has an invalid transfer ID");
         }
         let path = self.snapshots.incoming(&transfer);

@@ -8,7 +8,7 @@ use crate::config::Version;
 use crate::config::rollout::Rollout;
 use crate::config::set::ConfigSet;
 use crate::event::Event;
-use crate::limits::ANEW_VERSIONS;
+use crate::limits::RESTORE_SKIPPED_VERSIONS;
 use crate::state::State;
 use crate::table::Table;
 use crate::token::{Revision, UnixMillis};
@@ -51,7 +51,7 @@ fn add_restored_version(
     now: UnixMillis,
 ) -> Option<u64> {
     let version = set.versions.get(&common).or_else(|| set.versions.get(&set.head))?;
-    let number = set.head + generations * ANEW_VERSIONS;
+    let number = set.head + generations * RESTORE_SKIPPED_VERSIONS;
     let next = Version {
         number,
         parent: version.number,

@@ -20,7 +20,7 @@ use crate::feature::{
     FIRST_VERSION_ROLLOUT, PINS_HOLD_ROLLOUT, ROLL_BACK_TO_LIVE_VERSION, ROLLBACK_SKIPS_REJECTED, SEQUENTIAL_DRAINS,
     UNPIN_REMOVED_MACHINES,
 };
-use crate::limits::{NAMES_MAX, SETS_MAX, TEXT_BYTES_MAX};
+use crate::limits::{CANDIDATES_MAX, SETS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, SetName};
 use crate::refusal::{Refusal, not_found};
 use crate::state::State;
@@ -91,8 +91,8 @@ pub(crate) fn pin_set(
         {
             return Err(Refusal::NotFound { kind: "config".into(), name: format!("{name} v{number}") });
         }
-        if set.pins.len() >= NAMES_MAX {
-            return Err(Refusal::TooMany { what: "pins per config set".into(), max: NAMES_MAX as u64 });
+        if set.pins.len() >= CANDIDATES_MAX {
+            return Err(Refusal::TooMany { what: "pins per config set".into(), max: CANDIDATES_MAX as u64 });
         }
     }
 

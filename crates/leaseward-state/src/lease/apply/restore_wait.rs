@@ -29,7 +29,7 @@ pub(crate) fn withheld(lease: &LeaseName) -> Refusal {
 }
 
 impl State {
-    /// Starts the wait. Call it before [`State::anew_as`] if commits may be lost. It raises the feature level, because
+    /// Starts the wait. Call it before [`State::restored_as`] if commits may be lost. It raises the feature level, because
     /// a node of an earlier release would not wait.
     #[doc(hidden)]
     pub fn begin_restore_wait(&mut self) {

@@ -60,8 +60,10 @@ pub(crate) fn report_prepared(
 ) -> Outcome {
     let server = require_server(state, name)?;
     let outdated = || Refusal::Outdated(format!("server/{name}: machine/{machine} is not its failover target"));
-    let target =
-        server.heir().filter(|target| target.machine == *machine && target.token == token).ok_or_else(outdated)?;
+    let target = server
+        .failover_target()
+        .filter(|target| target.machine == *machine && target.token == token)
+        .ok_or_else(outdated)?;
 
     let readiness = lacking.map_or(Readiness::Ready, |what| Readiness::Lacking(truncate_text(what)));
     if target.readiness == readiness {

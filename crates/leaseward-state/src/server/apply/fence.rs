@@ -17,7 +17,7 @@ use crate::token::FencingToken;
 
 impl State {
     /// Pauses the servers that only a proof of death can fence, and returns their names. Call it before
-    /// [`State::anew_as`] if commits may be lost: a proof for the machine known here says nothing of a later one.
+    /// [`State::restored_as`] if commits may be lost: a proof for the machine known here says nothing of a later one.
     pub fn pause_servers_without_grace(&mut self) -> Vec<ServerName> {
         let mut paused = Vec::new();
         for (name, server) in self.clone().servers() {

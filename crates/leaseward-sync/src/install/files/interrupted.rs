@@ -8,7 +8,7 @@
 use super::journal::{SwitchJournal, journal, read_journal, write_durably};
 use super::{InPlace, JOURNAL, STAGE};
 use crate::error::Result;
-use crate::limits::HALVES_MAX;
+use crate::limits::INTERRUPTED_SWITCHES_MAX;
 
 /// The file name prefix of an interrupted switch's record. An increasing number follows.
 const INTERRUPTED_PREFIX: &str = "half.";
@@ -55,7 +55,7 @@ impl InPlace {
             write_durably(&self.state_dir, &record_name, &journal(newest))?;
 
             // Limit the records: days of retries would each leave the same one.
-            let surplus = (numbers.len() + 1).saturating_sub(HALVES_MAX);
+            let surplus = (numbers.len() + 1).saturating_sub(INTERRUPTED_SWITCHES_MAX);
             for number in &numbers[..surplus] {
                 self.state_dir.unlink(format!("{INTERRUPTED_PREFIX}{number}"))?;
             }
@@ -63,7 +63,7 @@ impl InPlace {
             // The journal must be durably gone before its staged files are, or a crash would replay it without them.
             self.state_dir.unlink(JOURNAL)?;
             self.state_dir.sync()?;
-            self.interrupted.drain(..self.interrupted.len().saturating_sub(HALVES_MAX));
+            self.interrupted.drain(..self.interrupted.len().saturating_sub(INTERRUPTED_SWITCHES_MAX));
             self.is_journaled = false;
         }
 

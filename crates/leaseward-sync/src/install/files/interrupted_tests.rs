@@ -151,11 +151,11 @@ fn all_edits_during_an_interrupted_switch_are_backed_up() {
 
 #[test]
 fn records_of_interrupted_switches_are_bounded() {
-    use crate::limits::HALVES_MAX;
+    use crate::limits::INTERRUPTED_SWITCHES_MAX;
     let fixture = Fixture::new();
     let mut in_place = fixture.open();
     fixture.apply(&mut in_place, 1, &published(&[("a", "1"), ("z", "1")])).unwrap();
-    for version in 2..HALVES_MAX as u64 + 6 {
+    for version in 2..INTERRUPTED_SWITCHES_MAX as u64 + 6 {
         let text = version.to_string();
         interrupt_switch(&fixture, &mut in_place, version, &published(&[("a", &text), (BLOCKED, &text), ("z", &text)]));
         fs::remove_dir_all(fixture.dirs.target.join(BLOCKED)).unwrap();
@@ -167,7 +167,7 @@ fn records_of_interrupted_switches_are_bounded() {
             fs::remove_dir_all(fixture.dirs.target.join(BLOCKED)).unwrap();
         }
     }
-    assert!(in_place.interrupted.len() <= HALVES_MAX + 1, "{}", in_place.interrupted.len());
+    assert!(in_place.interrupted.len() <= INTERRUPTED_SWITCHES_MAX + 1, "{}", in_place.interrupted.len());
     fixture.apply(&mut in_place, 100, &published(&[("a", "100"), ("z", "100")])).unwrap();
     fixture.assert_files(&[("a", "100"), ("z", "100")]);
     let names = fs::read_dir(&fixture.dirs.state_dir).unwrap().map(|entry| entry.unwrap().file_name());

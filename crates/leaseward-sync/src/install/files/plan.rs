@@ -25,7 +25,7 @@ use crate::fs::dir::{Dir, Kind, Parents, chown, is_unreachable, kind, read_range
 use crate::fs::xattr;
 use crate::install::found::EditedFile;
 use crate::install::tree::DriftKind;
-use crate::limits::{BLOCK_BYTES, FOUND_BYTES_MAX, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EACH_MAX};
+use crate::limits::{BLOCK_BYTES, LOCAL_EDIT_BYTES_MAX, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EACH_MAX};
 use crate::{Applied, BlobStore, Space, digest_of};
 
 impl InPlace {
@@ -286,7 +286,7 @@ impl InPlace {
         let was_private = self.entries_at(path).any(|(entry, _)| is_private(entry));
         let is_readable = kind(&stat) != Kind::File || dir.file(name).is_ok();
         let is_ordinary =
-            kind(&stat) == Kind::File && stat.st_mode & 0o077 != 0 && stat.st_size as u64 <= FOUND_BYTES_MAX;
+            kind(&stat) == Kind::File && stat.st_mode & 0o077 != 0 && stat.st_size as u64 <= LOCAL_EDIT_BYTES_MAX;
         if was_private || !is_readable || !is_ordinary && kind(&stat) != Kind::Symlink {
             tracing::warn!(path, "drifted file was removed from the set but cannot be backed up; leaving it in place");
             return Ok(None);

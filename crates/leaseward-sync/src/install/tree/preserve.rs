@@ -29,7 +29,7 @@ use super::unlocked::with_writable_parent;
 use crate::error::{Error, Result};
 use crate::fs::access::LocalAccess;
 use crate::fs::dir::{Dir, Inode, Kind, Parents, is_unreachable, kind, link_target};
-use crate::limits::{CARRY_PASSES_MAX, CARRY_SWAPS_MAX};
+use crate::limits::{PRESERVE_PASSES_MAX, PRESERVE_SWAPS_MAX};
 use crate::patterns::Patterns;
 
 /// The inode that the new tree got for a preserved path. For a file, this is the old tree's inode.
@@ -171,7 +171,7 @@ impl PreservedPaths {
     }
 
     /// Repeats in the new tree the changes that programs have made in the old one, until a pass finds none or
-    /// [`CARRY_PASSES_MAX`] is reached.
+    /// [`PRESERVE_PASSES_MAX`] is reached.
     pub(super) fn follow(
         &mut self,
         trees: Trees<'_>,
@@ -184,7 +184,7 @@ impl PreservedPaths {
         }
         let managed_paths = managed_paths(manifest);
         self.refused.clear();
-        for _ in 0..CARRY_PASSES_MAX {
+        for _ in 0..PRESERVE_PASSES_MAX {
             let removed = self.remove_deleted(trees, steps)?;
             if !self.preserve_all(trees, &managed_paths, ignore, steps)? && !removed {
                 break;
@@ -454,7 +454,7 @@ fn replace_preserved(
     let mut parents = Parents::new(trees.to);
     let (into, _) = parents.resolve(path)?;
     let (mut in_scratch, mut expected) = (new_inode, old);
-    for _ in 0..CARRY_SWAPS_MAX {
+    for _ in 0..PRESERVE_SWAPS_MAX {
         steps.before(Step::Carry)?;
         into.exchange_with(name, scratch_dir, scratch_name)?;
         let Some(out) = scratch_dir.inode(scratch_name)?.filter(|out| *out != expected) else { break };

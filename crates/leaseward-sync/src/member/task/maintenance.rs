@@ -185,7 +185,7 @@ impl SetTask {
             let scanned =
                 ScanRules::new(spec.xattrs, &spec.ignore).scan(&target, None, &|path| changed.contains(path))?;
             let unchanged = ignore.other_files(&tree).filter(|(path, _)| !changed.contains(*path));
-            let sizes = unchanged.chain(ignore.other_files(scanned.spelled())).map(|(_, size)| size);
+            let sizes = unchanged.chain(ignore.other_files(scanned.encoded_manifest())).map(|(_, size)| size);
             // Placeholders for ignored files stay in the version.
             let (_, tree_bytes) = tree.totals();
             let placeholder_bytes = tree_bytes - ignore.other_files(&tree).map(|(_, size)| size).sum::<u64>();

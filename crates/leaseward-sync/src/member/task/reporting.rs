@@ -13,7 +13,7 @@ use tokio::time::{Instant, interval_at, sleep};
 use super::SetTask;
 use super::maintenance::directory_drift;
 use crate::error::at;
-use crate::limits::{GIVEN_WITHIN, PROGRESS_EACH, STEP_SHOWN_AFTER, SYNC_REPORT_BYTES_MIN};
+use crate::limits::{FETCH_FAILURE_REPORTED_AFTER, PROGRESS_REPORT_INTERVAL, STEP_SHOWN_AFTER, SYNC_REPORT_BYTES_MIN};
 use crate::member::fetch::{Failure, blocking};
 use crate::member::running::{Running, Step};
 use crate::member::{Report, WantedSet};
@@ -31,7 +31,7 @@ impl SetTask {
         let mut steps = running.listen();
         let mut is_reported = false;
         let (started, mut last_done) = (Instant::now(), 0);
-        let mut tick = interval_at(started + PROGRESS_EACH, PROGRESS_EACH);
+        let mut tick = interval_at(started + PROGRESS_REPORT_INTERVAL, PROGRESS_REPORT_INTERVAL);
         let mut has_hook_started = false;
 
         loop {
@@ -95,7 +95,7 @@ impl SetTask {
                 let missing_since = self.state.content_missing.filter(|(missed, _)| *missed == version);
                 let (_, since) =
                     *self.state.content_missing.insert(missing_since.unwrap_or_else(|| (version, Instant::now())));
-                if since.elapsed() < GIVEN_WITHIN {
+                if since.elapsed() < FETCH_FAILURE_REPORTED_AFTER {
                     return;
                 }
                 // Reject the version, so that its rollout does not wait for this member forever.

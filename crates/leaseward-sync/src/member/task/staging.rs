@@ -9,7 +9,7 @@ use tokio::time::{Instant, interval_at};
 
 use super::{OpenSet, Outcome, SetTask, wanted_manifests};
 use crate::error::Error;
-use crate::limits::{PROGRESS_AFTER, PROGRESS_BYTES_MIN, PROGRESS_EACH};
+use crate::limits::{PROGRESS_AFTER, PROGRESS_BYTES_MIN, PROGRESS_REPORT_INTERVAL};
 use crate::member::fetch::{CacheGate, Failure, Fetch, blocking};
 use crate::member::prepare::{Member, PreparedVersion};
 use crate::member::running::Running;
@@ -92,7 +92,7 @@ impl SetTask {
         // Drop the returned guard, which locks the channel.
         let mut superseded =
             std::pin::pin!(async { drop(wanted_rx.wait_for(|wanted| wanted.get(&set) != Some(want)).await) });
-        let mut tick = interval_at(started + PROGRESS_AFTER, PROGRESS_EACH);
+        let mut tick = interval_at(started + PROGRESS_AFTER, PROGRESS_REPORT_INTERVAL);
         let (mut counter, mut done) = (fetch.source.bytes_received(), 0);
 
         loop {

@@ -18,7 +18,7 @@ use super::{FailedReload, OpenSet, Outcome, SetTask};
 use crate::EncodedManifest;
 use crate::error::{Error, Result};
 use crate::install::tree::{ChunkBytes, Live};
-use crate::limits::FETCHED_FOR_WAY_BACK_WITHIN;
+use crate::limits::ROLLBACK_FETCH_TIMEOUT;
 use crate::member::backoff::Pace;
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
@@ -168,7 +168,7 @@ impl SetTask {
             if is_secret {
                 return Err(Error::BlobMissing { digest });
             }
-            let until = *until.get_or_init(|| Instant::now() + FETCHED_FOR_WAY_BACK_WITHIN);
+            let until = *until.get_or_init(|| Instant::now() + ROLLBACK_FETCH_TIMEOUT);
             fetch_now(&*source, &handle, digest, until, &|| true)
         }
     }

@@ -34,7 +34,7 @@ impl Fixture {
         fs::write(tree.join("a"), version.to_string()).unwrap();
         fs::write(tree.join("b"), version.to_string()).unwrap();
         let scanned = scan(&tree).unwrap();
-        let manifest = Arc::clone(scanned.spelled());
+        let manifest = Arc::clone(scanned.encoded_manifest());
         let wanted = Live { version, manifest: manifest.name() };
         let mut source = |digest| scanned.read(digest).map(|bytes| ChunkBytes::Verified(Arc::new(bytes)));
         disk.stage(wanted, &manifest, &mut source, &self.cache).unwrap();

@@ -93,7 +93,9 @@ impl Server<'_> {
         };
         self.record.phase = match take(&mut self.record.phase) {
             Phase::Confirming(start) if is_confirmed => {
-                let (server, deadline) = (self.name.clone(), pass.facts.grants.deadline);
+                let (server, grants) = (self.name.clone(), &pass.facts.grants);
+                let unearned = if SafetyRule::StartGrant.is_disabled() { grants.ttl } else { Duration::ZERO };
+                let deadline = grants.deadline + unearned;
                 let order = StartOrder { server, spec: spec.clone(), token, deadline, clients: clients.to_vec() };
                 self.effects
                     .push(Effect::Spawn(Step::Start(Box::new(order), pass.units.get(self.name.as_str()).cloned())));

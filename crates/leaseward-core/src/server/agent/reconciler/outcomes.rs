@@ -105,7 +105,10 @@ impl Server<'_> {
             Phase::Stopping(instance, after) if instance.token == token => (Some(instance), after),
             Phase::Clearing(own) if own == token => (None, AfterStop::Report),
             // A kill has overtaken this stop.
-            other => return self.record.phase = other,
+            other => {
+                self.record.phase = other;
+                return;
+            }
         };
 
         let server = self.name;
@@ -114,7 +117,7 @@ impl Server<'_> {
             Ok(certificate) => self.report(token, ServerReport::Dead { certificate, failure: None }),
             // The instance never ran here, or its end was already reported.
             Err(Error::NotHere { .. }) if token.revision() > session.opened() => {
-                self.report(token, ServerReport::Absent)
+                self.report(token, ServerReport::Absent);
             }
             // One of an earlier session may be alive under a wiped or different run directory, so `Absent` could be a
             // false proof of death. The known deaths of such instances were reported when this session opened.

@@ -212,7 +212,7 @@ fn unreported_attempt_is_repeated_only_after_its_worker_is_fenced() {
             2 => drop(world.apply(Command::Revoke { lease: lease.clone(), token: None })),
             3 => drop(world.apply(world.report(Outcome::Lost))),
             _ => {
-                world.state = world.state.anew(UnixMillis(0)).unwrap();
+                world.state = world.state.restored(UnixMillis(0)).unwrap();
                 world.stored = world.state.records().collect();
                 world.join("m2", FenceLevel::F2);
             }

@@ -67,7 +67,7 @@ impl<'a> Instance<'a> {
         }
 
         let instance = Self { api, verb, server: server.clone(), machine, token, agent: String::new() };
-        match api.replica.told(instance.machine.clone(), AgentQueryKind::identify()).await {
+        match api.replica.query_agent(instance.machine.clone(), AgentQueryKind::identify()).await {
             Some(AgentQueryResult::Lines(id)) => Ok(Self { agent: id.concat(), ..instance }),
             Some(AgentQueryResult::Failed { code, why }) => Err(instance.fault(&code, &why)),
             Some(_) => Err(instance.fault(Code::ServerActionFailed.as_str(), "its agent is too old; upgrade it")),
@@ -97,7 +97,7 @@ impl<'a> Instance<'a> {
         let request = ActionRequest { id: ticket.id, agent, may_start: ticket.may_start, server, token, action };
         let (query, mut last_response) = (AgentQueryKind::Act(Box::new(request)), Instant::now());
         while last_response.elapsed() < ACTION_ABANDONED_AFTER {
-            match self.api.replica.told(self.machine.clone(), query.clone()).await {
+            match self.api.replica.query_agent(self.machine.clone(), query.clone()).await {
                 Some(AgentQueryResult::Pending) => last_response = Instant::now(),
                 Some(AgentQueryResult::Failed { code, .. }) if code == Code::Overloaded => break,
                 Some(AgentQueryResult::Failed { code, why }) => return Err(self.fault(&code, &why)),

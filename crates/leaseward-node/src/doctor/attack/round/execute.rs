@@ -19,7 +19,7 @@ use crate::doctor::attack::test_network::{TestNetwork, Traffic};
 use crate::doctor::attack::{Attack, Cgroup, ExtraCondition, Fault, ProcessAction, agent, suspend, victim};
 use crate::files::Files;
 use crate::limits::{
-    ATTACK_LEASE, ATTACK_LOOK, ATTACK_PACKETS_WATCH, ATTACK_PATIENCE, ATTACK_SLEEP_LEASE, ATTACK_STILL,
+    ATTACK_LEASE, ATTACK_PACKETS_WATCH, ATTACK_POLL_MS, ATTACK_QUIET_TIME, ATTACK_SLEEP_LEASE, ATTACK_STEP_TIMEOUT,
 };
 use crate::os::clock::BootInstant;
 use crate::os::process::Pidfd;
@@ -126,11 +126,11 @@ impl AttackRound<'_> {
 
     fn wait_for_exits(&self, targets: &[Target], deadlines: &[BootInstant]) -> Result<(), Fault> {
         for (n, (target, deadline)) in targets.iter().zip(deadlines).enumerate() {
-            let until = BootInstant::now().max(*deadline) + ATTACK_PATIENCE;
+            let until = BootInstant::now().max(*deadline) + ATTACK_STEP_TIMEOUT;
             while !target.init.has_exited() && BootInstant::now() < until {
                 self.check_abandoned()?;
                 let mut poll_fds = [PollFd::new(target.init.as_fd(), PollFlags::POLLIN)];
-                let _ = poll(&mut poll_fds, PollTimeout::from(ATTACK_LOOK));
+                let _ = poll(&mut poll_fds, PollTimeout::from(ATTACK_POLL_MS));
             }
             if target.init.has_exited() && BootInstant::now() < *deadline {
                 return Err(Fault::Broken(format!("server {n} ended before its deadline")));
@@ -142,7 +142,7 @@ impl AttackRound<'_> {
     /// Counts survivors: processes that still write timestamps, or remain in the namespace.
     fn trials(&self, targets: &[Target], deadlines: &[BootInstant]) -> Vec<Trial> {
         let before: Vec<_> = (0..self.servers).map(|n| self.stamps(n)).collect();
-        std::thread::sleep(ATTACK_STILL);
+        std::thread::sleep(ATTACK_QUIET_TIME);
         let trials = targets.iter().zip(deadlines).zip(before).enumerate().map(|(n, ((target, deadline), before))| {
             let after = self.stamps(n);
             let stamping = before.iter().zip(&after).filter(|(before, after)| before != after).count();
@@ -216,7 +216,7 @@ impl AttackRound<'_> {
         let socket = Files::new(&self.dir.join("run"), name.as_str()).socket();
         let request = || -> io::Result<Reply> {
             let mut stream = SocketPath::new(&socket).and_then(|path| UnixStream::connect(path.address()))?;
-            stream.set_read_timeout(Some(ATTACK_PATIENCE))?;
+            stream.set_read_timeout(Some(ATTACK_STEP_TIMEOUT))?;
             let mut line = serde_json::to_vec(&Request::Status)?;
             line.push(b'\n');
             stream.write_all(&line)?;
@@ -234,11 +234,11 @@ impl AttackRound<'_> {
     fn wait_until_ready(&self, mut agent_output: ChildStdout) -> Result<(), Fault> {
         let mut text = Vec::new();
         let mut buffer = [0; 1024];
-        let until = BootInstant::now() + ATTACK_PATIENCE;
+        let until = BootInstant::now() + ATTACK_STEP_TIMEOUT;
         loop {
             self.check_abandoned()?;
             let mut poll_fds = [PollFd::new(agent_output.as_fd(), PollFlags::POLLIN)];
-            if poll(&mut poll_fds, PollTimeout::from(ATTACK_LOOK)).is_ok_and(|ready| ready > 0) {
+            if poll(&mut poll_fds, PollTimeout::from(ATTACK_POLL_MS)).is_ok_and(|ready| ready > 0) {
                 let length = agent_output
                     .read(&mut buffer)
                     .map_err(|e| Fault::Broken(format!("read the test agent's output: {e}")))?;
@@ -258,7 +258,7 @@ impl AttackRound<'_> {
     }
 
     fn wait(&self, description: &str, condition: impl Fn() -> bool) -> Result<(), Fault> {
-        let until = BootInstant::now() + ATTACK_PATIENCE;
+        let until = BootInstant::now() + ATTACK_STEP_TIMEOUT;
         while !condition() {
             self.check_abandoned()?;
             if BootInstant::now() >= until {
@@ -281,7 +281,7 @@ impl AttackRound<'_> {
 
 /// Suspends the machine past every deadline. Returns the moment of the resume, after which no server may run.
 fn suspend_past(deadlines: &[BootInstant]) -> Result<Vec<BootInstant>, Fault> {
-    let suspend = suspend::look().map_err(Fault::LeftOut)?;
+    let suspend = suspend::inspect().map_err(Fault::LeftOut)?;
     let last = deadlines.iter().max().copied().unwrap_or(BootInstant(0));
     let slept = suspend.sleep_past(last).map_err(|e| Fault::LeftOut(format!("cannot suspend this machine: {e}")))?;
     match deadlines.iter().all(|at| slept.covers(*at)) {

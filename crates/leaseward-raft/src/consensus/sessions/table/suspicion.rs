@@ -20,40 +20,40 @@ const SUSPECT_EIGHTHS: u32 = 5;
 const PENDING_SUSPICIONS_MAX: usize = 256;
 
 /// A change in whether a machine is suspected.
-pub(super) struct Suspicion {
-    pub(super) machine: MachineName,
-    pub(super) session: SessionId,
-    pub(super) suspected: bool,
+pub(in crate::consensus::sessions) struct Suspicion {
+    pub(in crate::consensus::sessions) machine: MachineName,
+    pub(in crate::consensus::sessions) session: SessionId,
+    pub(in crate::consensus::sessions) suspected: bool,
 }
 
 /// When each session is checked next, by the raw clock.
 #[derive(Default)]
-pub(super) struct Checks {
+pub(in crate::consensus::sessions) struct Checks {
     times: BTreeMap<SessionId, Duration>,
     queue: BTreeSet<(Duration, SessionId)>,
 }
 
 impl Checks {
-    pub(super) fn schedule(&mut self, session: SessionId, at: Duration) {
+    pub(in crate::consensus::sessions) fn schedule(&mut self, session: SessionId, at: Duration) {
         self.cancel(session);
         self.times.insert(session, at);
         self.queue.insert((at, session));
     }
 
-    pub(super) fn cancel(&mut self, session: SessionId) {
+    pub(in crate::consensus::sessions) fn cancel(&mut self, session: SessionId) {
         if let Some(at) = self.times.remove(&session) {
             self.queue.remove(&(at, session));
         }
     }
 
-    pub(super) fn due(&self, now: Reading) -> Vec<SessionId> {
+    pub(in crate::consensus::sessions) fn due(&self, now: Reading) -> Vec<SessionId> {
         self.queue.iter().take_while(|(at, _)| *at <= now.raw).map(|(_, session)| *session).collect()
     }
 }
 
 impl Table {
     /// Returns the machines that have become suspect and those that renew again, each once.
-    pub(super) fn update_suspicions(&mut self, now: Reading) -> Vec<Suspicion> {
+    pub(in crate::consensus::sessions) fn update_suspicions(&mut self, now: Reading) -> Vec<Suspicion> {
         self.checks.due(now).into_iter().filter_map(|session| self.check(session, now)).collect()
     }
 
