@@ -24,7 +24,7 @@ use crate::rules::{Rule, broken};
 use crate::runtime::disk::{Disk, RealDisk};
 use crate::runtime::{background, private};
 use crate::settings::Settings;
-use crate::storage::cache::Cache;
+use crate::storage::cache::{Cache, CacheWriter};
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::sled_store::SledStore;
 use crate::storage::snapshot::{SnapshotError, SnapshotHead, Snapshots};
@@ -81,7 +81,7 @@ pub(crate) async fn stores(
         let cache = (runs_raft && !is_simulated()).then(|| Cache::open(&state_dir, snapshots.clone(), purged));
         let cache = cache.transpose().map_err(io("cannot open the state store"))?;
         let mut store = match &cache {
-            Some(cache) => Box::new(cache.clone()),
+            Some(cache) => Box::new(CacheWriter(cache.clone())),
             None => state_store(&state_dir).map_err(io("cannot open the state store"))?,
         };
         let (stored, current, newest) =
@@ -102,15 +102,7 @@ pub(crate) async fn stores(
         let (applied, current) = fill_in_own_info(identity.node, &own_info, applied, &state, current, &snapshots)
             .map_err(|error| StartError::Core(error.to_string()))?;
 
-        if state.feature_level() > feature_level {
-            return Err(StartError::Refused {
-                code: Code::NewerFormat.into(),
-                why: format!(
-                    "the data directory is at feature level {}, but this node supports only level {feature_level}",
-                    state.feature_level()
-                ),
-            });
-        }
+        check_feature_level(&state, feature_level)?;
 
         // The first write to the log may need a new segment.
         let is_full = || rustix::fs::statvfs(&wal_dir).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < free_bytes_min);
@@ -141,8 +133,18 @@ pub(crate) async fn stores(
     }
     if opened.cache.is_some() && !is_kept {
         replay(&mut opened).await.map_err(|error| StartError::Core(error.to_string()))?;
+        check_feature_level(&published.borrow().state, feature_level)?;
     }
     Ok((opened, published, store_thread))
+}
+
+fn check_feature_level(state: &State, supported: u32) -> Result<(), StartError> {
+    if state.feature_level() <= supported {
+        return Ok(());
+    }
+    let level = state.feature_level();
+    let why = format!("the data directory is at feature level {level}, but this node supports only level {supported}");
+    Err(StartError::Refused { code: Code::NewerFormat.into(), why })
 }
 
 /// Applies the committed entries before the node serves. A snapshot can be old, and would authenticate callers by tokens

@@ -31,6 +31,15 @@ pub(crate) fn key_bytes(state: &State) -> u64 {
 #[derive(Clone)]
 pub(crate) struct Cache(Arc<Shared>);
 
+/// The handle that writes. Dropping it closes the store, because other handles may outlive a stopped node.
+pub(crate) struct CacheWriter(pub(crate) Cache);
+
+impl Drop for CacheWriter {
+    fn drop(&mut self) {
+        *self.0.store() = None;
+    }
+}
+
 struct Shared {
     dir: PathBuf,
     snapshots: Snapshots,
@@ -114,45 +123,46 @@ impl Cache {
     }
 }
 
-impl StateStore for Cache {
+impl StateStore for CacheWriter {
     fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable> {
-        self.store().as_mut().map_or(Ok(None), SledStore::load)
+        self.0.store().as_mut().map_or(Ok(None), SledStore::load)
     }
 
     fn peek_applied(&self) -> Option<AppliedTo> {
-        self.store().as_ref().map_or_else(|| Some(AppliedTo::default()), SledStore::peek_applied)
+        self.0.store().as_ref().map_or_else(|| Some(AppliedTo::default()), SledStore::peek_applied)
     }
 
     fn next_write(&mut self, key_bytes: u64) -> NextWrite {
+        let cache = &self.0;
         if key_bytes > STORE_KEY_BYTES_MAX {
-            if self.has_files() && self.verified_snapshot().is_some() {
-                self.delete("the state is large");
+            if cache.has_files() && cache.verified_snapshot().is_some() {
+                cache.delete("the state is large");
             }
             return NextWrite::Nothing;
         }
 
         // The lower limit keeps a state near the upper one from being rebuilt and deleted in turn.
-        let mut store = self.store();
+        let mut store = cache.store();
         if store.is_some() {
             NextWrite::Changes
-        } else if self.0.is_suspended.load(Relaxed) || key_bytes > STORE_KEY_BYTES_MAX / 4 * 3 {
+        } else if cache.0.is_suspended.load(Relaxed) || key_bytes > STORE_KEY_BYTES_MAX / 4 * 3 {
             NextWrite::Nothing
         } else {
-            *store = SledStore::open(&self.0.dir).ok();
+            *store = SledStore::open(&cache.0.dir).ok();
             if store.is_some() { NextWrite::Everything } else { NextWrite::Nothing }
         }
     }
 
     fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable> {
-        self.write_with(|store| store.write(changes, applied))
+        self.0.write_with(|store| store.write(changes, applied))
     }
 
     fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable> {
-        self.write_with(|store| store.replace(records, applied))
+        self.0.write_with(|store| store.replace(records, applied))
     }
 
     fn write_from(&mut self, changes: &mut dyn Iterator<Item = Change>, applied: &AppliedTo) -> Result<(), Unusable> {
-        self.write_with(|store| store.write_from(changes, applied))
+        self.0.write_with(|store| store.write_from(changes, applied))
     }
 
     fn replace_from(
@@ -160,11 +170,11 @@ impl StateStore for Cache {
         records: &mut dyn Iterator<Item = (RecordKey, Record)>,
         applied: &AppliedTo,
     ) -> Result<(), Unusable> {
-        self.write_with(|store| store.replace_from(records, applied))
+        self.0.write_with(|store| store.replace_from(records, applied))
     }
 
     fn make_durable(&mut self) -> Result<(), Unusable> {
-        self.write_with(SledStore::make_durable)
+        self.0.write_with(SledStore::make_durable)
     }
 }
 
@@ -178,10 +188,10 @@ mod tests {
     }
 
     /// Returns a filled store beside two snapshots, with the paths of those.
-    fn filled(dir: &Path) -> (Cache, [PathBuf; 2]) {
+    fn filled(dir: &Path) -> (CacheWriter, [PathBuf; 2]) {
         let snapshots = Snapshots::open(&dir.join("snapshots"), 1).unwrap();
         let files = [3, 5].map(|index| snapshots.write(&State::default(), &at(index)).unwrap().path);
-        let mut cache = Cache::open(&dir.join("state"), snapshots, 5).unwrap();
+        let mut cache = CacheWriter(Cache::open(&dir.join("state"), snapshots, 5).unwrap());
         cache.replace_from(&mut State::default().records(), &at(7)).unwrap();
         (cache, files)
     }
@@ -191,12 +201,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut cache, [older, newest]) = filled(dir.path());
         std::fs::create_dir(dir.path().join("state.bad-0")).unwrap();
-        cache.free_space();
-        assert!(newest.exists() && !older.exists() && !cache.has_files() && !dir.path().join("state.bad-0").exists());
+        cache.0.free_space();
+        assert!(newest.exists() && !older.exists() && !cache.0.has_files() && !dir.path().join("state.bad-0").exists());
         assert_eq!(cache.next_write(0), NextWrite::Nothing);
         assert!(cache.load().unwrap().is_none());
 
-        cache.resume();
+        cache.0.resume();
         assert_eq!([cache.next_write(0), cache.next_write(0)], [NextWrite::Everything, NextWrite::Changes]);
     }
 
@@ -208,7 +218,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let (mut cache, [older, newest]) = filled(dir.path());
             damage(&newest);
-            cache.free_space();
+            cache.0.free_space();
             cache.next_write(STORE_KEY_BYTES_MAX + 1);
             assert!(older.exists());
             assert_eq!(cache.load().unwrap().unwrap().0, at(7));
@@ -221,7 +231,7 @@ mod tests {
         let (mut cache, [older, _]) = filled(dir.path());
         assert_eq!(cache.next_write(STORE_KEY_BYTES_MAX), NextWrite::Changes);
         assert_eq!(cache.next_write(STORE_KEY_BYTES_MAX + 1), NextWrite::Nothing);
-        assert!(older.exists() && !cache.has_files());
+        assert!(older.exists() && !cache.0.has_files());
         assert_eq!(cache.next_write(STORE_KEY_BYTES_MAX), NextWrite::Nothing);
         assert_eq!(cache.next_write(STORE_KEY_BYTES_MAX / 2), NextWrite::Everything);
     }
@@ -230,12 +240,12 @@ mod tests {
     fn a_power_cut_during_the_deletion_leaves_an_empty_store() {
         let dir = tempfile::tempdir().unwrap();
         let (state, half_deleted) = (dir.path().join("state"), dir.path().join("state.replaced"));
-        let snapshots = filled(dir.path()).0.0.snapshots.clone();
+        let snapshots = filled(dir.path()).0.0.0.snapshots.clone();
         SledStore::close_unused(&state);
         std::fs::rename(&state, &half_deleted).unwrap();
         std::fs::remove_file(half_deleted.join("conf")).unwrap();
 
-        assert!(Cache::open(&state, snapshots, 5).unwrap().load().unwrap().is_none());
+        assert!(CacheWriter(Cache::open(&state, snapshots, 5).unwrap()).load().unwrap().is_none());
         assert!(!half_deleted.exists());
     }
 }

@@ -78,8 +78,9 @@ impl PeerServer {
         // Decoding does not check the name.
         let name = TokenName::new(request.token.as_str()).ok();
         self.certificates.enrol(request).await.inspect_err(|error| {
-            if matches!(error.code, Code::JoinTokenInvalid | Code::JoinTokenUsed) {
-                let why = "the join token is unknown, expired, used, or for another machine";
+            // A repeated `join` presents its used token, which is no sign of trouble.
+            if error.code == Code::JoinTokenInvalid {
+                let why = "the join token is unknown, expired, or for another machine";
                 let name = name.as_ref().map(TokenName::as_str);
                 self.health.credentials.note_refusal("peer", name, Some(&caller.origin), why);
             }
