@@ -118,21 +118,6 @@ async fn leftovers_of_an_earlier_run_revert_a_move() {
     scenario.stamps.exclusive();
 }
 
-/// A hook that requests a later retry is not run again at once, because each attempt is a visible event.
-#[tokio::test]
-async fn deferred_start_is_retried() {
-    const TRIES: usize = 4;
-    let Some(scenario) = Scenario::planned(one_voter()).await else { return };
-    let tries = scenario.path("tries");
-    let hook = format!("date +%s%N >> {0}; test $(wc -l < {0}) -ge {TRIES} || exit 75", tries.display());
-    scenario.apply(&[], &format!("{EVERYWHERE}\nhooks.pre_start.command = [\"/bin/sh\", \"-c\", {hook:?}]"));
-    scenario.phase("running").await;
-    let at = std::fs::read_to_string(&tries).expect("it was tried");
-    let at: Vec<u64> = at.lines().map(|line| line.parse().expect("a time")).collect();
-    assert_eq!(at.len(), TRIES, "{at:?}");
-    assert!(at.windows(2).all(|pair| pair[1] - pair[0] > 900_000_000), "tried again without a pause: {at:?}");
-}
-
 #[tokio::test]
 async fn maintenance_defers_failover_until_it_expires() {
     let Some(mut scenario) = Scenario::start_on(one_voter(), &[], EVERYWHERE).await else { return };

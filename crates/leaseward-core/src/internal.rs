@@ -13,7 +13,6 @@ pub use crate::agent::own_node::OwnNode;
 pub use crate::agent::reports::send_reports;
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
-pub use crate::client::acquire::default_stop_budget;
 use crate::client::clock::Moment;
 pub use crate::client::cluster_id::{pin_conflict, read_id};
 use crate::client::keepalive::{Keeper, KeeperOptions};
@@ -67,6 +66,12 @@ pub fn named_cluster(client: Client, name: &str) -> Cluster {
 #[must_use]
 pub fn agent_stop_budget(ttl: Duration, has_control_script: bool) -> Duration {
     crate::server::outage::stop_budget(ttl, has_control_script)
+}
+
+/// Returns how long before its deadline a lease is reported as lost, unless its program chooses.
+#[must_use]
+pub fn default_stop_budget(ttl: Duration) -> Duration {
+    crate::client::acquire::default_stop_budget(ttl)
 }
 
 /// Like [`Keeper::start`], and renews as the manager of a machine with a control script does.

@@ -149,6 +149,8 @@ mod heavy {
         work.extend([(3, "no-leader"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
         // A confirmation round loses a packet under the largest delay, just after the leader has lost its power.
         work.push((25, "tolerated-long"));
+        // An agent opens its session through a voter whose disk has stalled for good.
+        work.push((71_010, "liveness"));
         // Together with the seeds above, these inject every kind of fault.
         work.extend((2..=8).map(|seed| (seed, "chaos")));
         if is_slow_run() {

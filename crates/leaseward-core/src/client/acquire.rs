@@ -276,8 +276,7 @@ impl LeaseRequest {
 }
 
 /// Returns how long before its deadline a lease is reported as lost, unless the program chooses.
-#[must_use]
-pub fn default_stop_budget(ttl: Duration) -> Duration {
+pub(crate) fn default_stop_budget(ttl: Duration) -> Duration {
     ttl / 4
 }
 
