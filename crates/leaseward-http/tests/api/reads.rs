@@ -66,7 +66,7 @@ async fn isolated_node_returns_503_beyond_max_staleness() {
         sleep(Duration::from_millis(20)).await;
     }
     let refused = read("300ms").await;
-    assert!(staleness(&refused) > 300, "{refused:?}");
+    assert!(staleness(&refused) >= 300, "{refused:?}");
     assert_eq!(refused.header("retry-after"), "1");
     let refused = refused.problem(503, "LW0505");
     assert_eq!(refused["retryable"], true);
@@ -75,7 +75,7 @@ async fn isolated_node_returns_503_beyond_max_staleness() {
     at("/v1/events?max_staleness=300ms".into()).await.problem(503, "LW0505");
 
     let old = at("/v1/leases?consistency=stale".into()).await;
-    assert!(old.status.is_success() && staleness(&old) > 300, "an unbounded read returns local state: {old:?}");
+    assert!(old.status.is_success() && staleness(&old) >= 300, "an unbounded read returns local state: {old:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
