@@ -245,6 +245,23 @@ fn rolling_update(harness: &mut Harness) {
     harness.until("three instances restart, the primary last", SECOND, |_| counts == [3, 1]);
 }
 
+/// Puts each of the three servers on the machine with its number, and returns those hosts. The first placement depends
+/// on the order in which the machines report their checks.
+fn place_in_order(harness: &mut Harness) -> [usize; 3] {
+    let hosts = [0, 1, 2].map(|i| harness.agents().start + i);
+    harness.until("the servers run", 30 * SECOND, |harness| harness.checker.executing() == 3);
+    for index in [2, 1, 0, 1, 2] {
+        let server = format!("s{index}");
+        if harness.checker.host_of(harness.world.now, &server) != Some(hosts[index]) {
+            harness.run_for(SECOND);
+            harness.operate(Command::Move { server: name(&server), to: name(&format!("m{index}")), rollback: false });
+            harness.run_for(2 * SECOND);
+        }
+    }
+    until_placed(harness, hosts.map(Some));
+    hosts
+}
+
 fn until_placed(harness: &mut Harness, hosts: [Option<usize>; 3]) {
     harness.until(&format!("the servers run on {hosts:?}"), STEP_TIMEOUT, |harness| {
         ["s0", "s1", "s2"].map(|server| harness.checker.host_of(harness.world.now, server)) == hosts
@@ -253,8 +270,7 @@ fn until_placed(harness: &mut Harness, hosts: [Option<usize>; 3]) {
 
 /// The unit of `s2` is found running on a standby. Its next start must be there, although it is sent elsewhere.
 fn stray_unit(harness: &mut Harness) {
-    let [m0, m1, m2] = [0, 1, 2].map(|i| harness.agents().start + i);
-    until_placed(harness, [Some(m0), Some(m1), Some(m2)]);
+    let [m0, m1, m2] = place_in_order(harness);
     harness.checker.start_stray(m1);
     harness.until_counted(&["stray units"]);
     harness.operate(Command::Restart { server: name(UNIT_SERVER) });
@@ -266,8 +282,7 @@ fn stray_unit(harness: &mut Harness) {
 /// The disk of `s1` is found mounted on a standby. The server stays, but its next start waits for the unmount, also
 /// while that standby is down.
 fn stray_mount(harness: &mut Harness) {
-    let [m0, m1, m2] = [0, 1, 2].map(|i| harness.agents().start + i);
-    until_placed(harness, [Some(m0), Some(m1), Some(m2)]);
+    let [m0, m1, m2] = place_in_order(harness);
     harness.checker.mount_by_hand(Some(m2));
     harness.until_counted(&["stray mounts"]);
     harness.run_for(DECISION);
@@ -288,8 +303,7 @@ fn stray_mount(harness: &mut Harness) {
 
 /// `s0` displaces a server that is slow to stop. Then it fails over, and the only free machine is unfit.
 fn displacement(harness: &mut Harness) {
-    let [m0, m1, m2] = [0, 1, 2].map(|i| harness.agents().start + i);
-    until_placed(harness, [Some(m0), Some(m1), Some(m2)]);
+    let [m0, m1, m2] = place_in_order(harness);
     harness.checker.set_fit(m2, false);
     harness.until_counted(&["unfit standbys"]);
     harness.checker.set_stuck(m1, true);
