@@ -190,8 +190,8 @@ pub(crate) fn record_creator(state: &mut State, principal: &Principal, change: &
     }
 }
 
-/// A rotation shuts out whoever had access before, and a join token for a voter would fetch the new CA's key. Returns
-/// the end of the event's text.
+/// Revokes the unused join tokens, because a former administrator could use one to enrol a voter and fetch the new CA's
+/// key. Returns the end of the event's text.
 fn end_unused_join_tokens(state: &mut State) -> String {
     let unused = state.tls().join_tokens.values().filter(|token| token.used_by.is_none()).count();
     if unused == 0 || state.feature_level() < JOIN_TOKEN_CREATORS {
