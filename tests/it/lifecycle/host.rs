@@ -68,11 +68,11 @@ async fn twenty_restarts_leak_no_thread_or_descriptor() {
     }
     commits(&nodes[0]).await;
     shut_down(&nodes).await;
-    assert_eq!(descriptors().len(), descriptors_before, "{:?}", descriptors());
-    eventually("the threads have exited", async || threads().len() == threads_before).await;
+    // A handle that was only dropped keeps the shared renewal thread until that thread's next tick.
+    let is_clean = async || (threads().len(), descriptors().len()) == (threads_before, descriptors_before);
+    eventually("stopped nodes free everything", is_clean).await;
 
     drop(trio.start().await);
-    let is_clean = async || (threads().len(), descriptors().len()) == (threads_before, descriptors_before);
     eventually("dropped nodes free everything", is_clean).await;
 }
 
