@@ -24,13 +24,17 @@ use crate::workload::{Operation, Workload};
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// Each row's name, operation and batch size.
-const ROWS: [(&str, Operation, usize); 6] = [
+const ROWS: [(&str, Operation, usize); 10] = [
     ("acquire-1", Operation::Acquire, 1),
     ("acquire-64", Operation::Acquire, 64),
     ("release-1", Operation::Release, 1),
     ("release-64", Operation::Release, 64),
     ("put-1", Operation::Put, 1),
     ("put-64", Operation::Put, 64),
+    ("conditional-put-1", Operation::ConditionalPut, 1),
+    ("conditional-put-64", Operation::ConditionalPut, 64),
+    ("delete-1", Operation::Delete, 1),
+    ("delete-64", Operation::Delete, 64),
 ];
 
 /// The commands of each row.

@@ -6,7 +6,7 @@ use leaseward_raft::codec;
 use leaseward_raft::stored::{Entry, LogPosition, Payload};
 use leaseward_state::command::Acquire;
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::kv::{KvCommand, Op, Put};
+use leaseward_state::internal::kv::{Compare, Delete, KeyRange, KvCommand, Op, Put, Target, Txn};
 use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::{ClusterMillis, Command, LeaseName, Request, RequestKey, SessionId, Term, UnixMillis};
 use rand::rngs::SmallRng;
@@ -27,12 +27,17 @@ pub(crate) enum Operation {
     Release,
     /// Overwrites a random key with 256 bytes.
     Put,
+    /// Puts a new key under the client's etcd lease if the key does not exist, as an etcd client acquires a lock.
+    ConditionalPut,
+    /// Deletes the oldest of those keys.
+    Delete,
 }
 
 pub(crate) struct Workload {
     random: SmallRng,
     clients: [u128; CLIENTS],
     sessions: VecDeque<SessionId>,
+    locks: VecDeque<KeyRange>,
     revision: u64,
     index: u64,
 }
@@ -42,12 +47,18 @@ impl Workload {
     pub(crate) fn new() -> (Self, Vec<Vec<u8>>) {
         let mut random = SmallRng::seed_from_u64(1);
         let clients = std::array::from_fn(|_| random.r#gen());
-        let mut workload = Self { random, clients, sessions: VecDeque::new(), revision: 1, index: 0 };
+        let mut workload =
+            Self { random, clients, sessions: VecDeque::new(), locks: VecDeque::new(), revision: 1, index: 0 };
 
         let mut entries =
             vec![workload.entry(vec![Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }.into()])];
         entries.extend(workload.entries(Operation::Put, REPLIES_KEPT_MAX, 256));
         entries.extend(workload.entries(Operation::Acquire, LEASES_HELD, 256));
+
+        let grants = (1..=CLIENTS as i64).map(|id| Command::from(KvCommand::Grant { id, ttl: 60 }).into());
+        entries.push(workload.entry(grants.collect()));
+        workload.revision += CLIENTS as u64;
+        entries.extend(workload.entries(Operation::ConditionalPut, LEASES_HELD, 256));
         (workload, entries)
     }
 
@@ -86,6 +97,19 @@ impl Workload {
             Operation::Put => {
                 let key = format!("/bench/{:06}", self.random.gen_range(0..KEYS)).into();
                 KvCommand::Txn(Op::Put(Put { key, value: vec![b'v'; 256].into(), ..Put::default() }).into()).into()
+            }
+            Operation::ConditionalPut => {
+                let client = self.revision % CLIENTS as u64;
+                let keys = KeyRange::one(format!("lock-{client}-{}", self.revision));
+                self.locks.push_back(keys.clone());
+                let put =
+                    Put { key: keys.key.clone(), value: "bench".into(), lease: 1 + client as i64, ..Put::default() };
+                let absent = Compare { keys, target: Target::Create(0), ..Compare::default() };
+                KvCommand::Txn(Txn { compare: vec![absent], ..Op::Put(put).into() }).into()
+            }
+            Operation::Delete => {
+                let keys = self.locks.pop_front().expect("a lock is held");
+                KvCommand::Txn(Op::Delete(Delete { keys, prev_kv: false }).into()).into()
             }
         };
         let key = RequestKey { client: self.clients[self.revision as usize % CLIENTS], sequence: self.revision };

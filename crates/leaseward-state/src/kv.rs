@@ -13,9 +13,10 @@
 pub(crate) mod access;
 pub(crate) mod apply;
 pub(crate) mod audit;
+mod cbor;
 pub(crate) mod command;
 mod cost;
-mod encoding;
+pub(crate) mod encoding;
 pub(crate) mod error;
 mod history;
 pub(crate) mod poll;

@@ -1,58 +1,38 @@
-//! Encodes and decodes the records of the key history without serde, at a fraction of its cost. Every put, snapshot and
-//! start handles them, and they are most of a large state.
+//! Encodes and decodes transactions and the records of the key history without serde, at a fraction of its cost. Every
+//! node handles them for each write, and the records are most of a snapshot.
 //!
 //! Invariant: the bytes are exactly the CBOR that serde writes for these types.
 
-use super::spec::{Bytes, KeyValue};
-
-// CBOR's major types.
-const UNSIGNED: u8 = 0;
-const NEGATIVE: u8 = 1 << 5;
-const BYTES: u8 = 2 << 5;
-const TEXT: u8 = 3 << 5;
-const ARRAY: u8 = 4 << 5;
-const MAP: u8 = 5 << 5;
-
-/// The bits of an item's first byte that hold a small number, or the width of a larger one.
-const SMALL: u8 = 0x1f;
+use super::cbor::{ARRAY, Item, Reader, Writer};
+use super::spec::KeyValue;
+use super::txn::Txn;
 
 /// The most that a record takes beside its key and its value, in bytes.
 const FRAMING_BYTES_MAX: usize = 108;
 
-pub(super) fn encode_record(kv: &KeyValue) -> Vec<u8> {
-    let KeyValue { key, value, create_revision, mod_revision, version, lease } = kv;
-    let mut out = Writer(Vec::with_capacity(key.len() + value.len() + FRAMING_BYTES_MAX));
-    let strings = [("key", key), ("value", value)].into_iter().filter(|(_, bytes)| !bytes.is_empty());
-    let numbers =
-        [("create_revision", create_revision), ("mod_revision", mod_revision), ("version", version), ("lease", lease)];
-    let numbers = numbers.into_iter().filter(|(_, number)| **number != 0);
+/// How `NamedCommand::Kv(KvCommand::Txn(_))` begins.
+const TXN_COMMAND: &[u8] = b"\xa1\x62Kv\xa1\x63Txn";
 
-    out.head(MAP, (strings.clone().count() + numbers.clone().count()) as u64);
-    for (name, bytes) in strings {
-        out.string(TEXT, name.as_bytes());
-        out.string(BYTES, bytes);
-    }
-    for (name, number) in numbers {
-        out.string(TEXT, name.as_bytes());
-        out.number(*number);
-    }
+pub(crate) fn encode_txn_command(txn: &Txn) -> Vec<u8> {
+    let mut out = Writer(Vec::with_capacity(512));
+    out.0.extend_from_slice(TXN_COMMAND);
+    txn.write(&mut out);
+    out.0
+}
+
+/// Returns `None` for any other command, and for a nested transaction, whose depth only serde limits.
+pub(crate) fn decode_txn_command(bytes: &[u8]) -> Option<Txn> {
+    Txn::read(&mut Reader(bytes.strip_prefix(TXN_COMMAND)?))
+}
+
+pub(super) fn encode_record(kv: &KeyValue) -> Vec<u8> {
+    let mut out = Writer(Vec::with_capacity(kv.key.len() + kv.value.len() + FRAMING_BYTES_MAX));
+    kv.write(&mut out);
     out.0
 }
 
 pub(super) fn decode_record(bytes: &[u8]) -> Option<KeyValue> {
-    let (mut from, mut kv) = (Reader(bytes), KeyValue::default());
-    for _ in 0..from.head(MAP)? {
-        match from.string(TEXT)? {
-            b"key" => kv.key = Bytes::from(from.string(BYTES)?),
-            b"value" => kv.value = Bytes::from(from.string(BYTES)?),
-            b"create_revision" => kv.create_revision = from.number()?,
-            b"mod_revision" => kv.mod_revision = from.number()?,
-            b"version" => kv.version = from.number()?,
-            b"lease" => kv.lease = from.number()?,
-            _ => return None,
-        }
-    }
-    Some(kv)
+    KeyValue::read(&mut Reader(bytes))
 }
 
 pub(super) fn encode_position((revision, change): (i64, u32)) -> Vec<u8> {
@@ -69,64 +49,16 @@ pub(super) fn decode_position(bytes: &[u8]) -> Option<(i64, u32)> {
     Some((from.number()?, from.number()?.try_into().ok()?))
 }
 
-struct Writer(Vec<u8>);
-
-impl Writer {
-    fn head(&mut self, major: u8, number: u64) {
-        let (small, width) = match number {
-            0..24 => return self.0.push(major | number as u8),
-            24..=0xff => (24, 1),
-            0x100..=0xffff => (25, 2),
-            0x1_0000..=0xffff_ffff => (26, 4),
-            _ => (27, 8),
-        };
-        self.0.push(major | small);
-        self.0.extend_from_slice(&number.to_be_bytes()[8 - width..]);
-    }
-
-    fn number(&mut self, number: i64) {
-        let (major, magnitude) = if number < 0 { (NEGATIVE, !number) } else { (UNSIGNED, number) };
-        self.head(major, magnitude.cast_unsigned());
-    }
-
-    fn string(&mut self, major: u8, bytes: &[u8]) {
-        self.head(major, bytes.len() as u64);
-        self.0.extend_from_slice(bytes);
-    }
-}
-
-struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    fn head(&mut self, major: u8) -> Option<u64> {
-        match self.0.split_off_first().filter(|first| *first & !SMALL == major)? & SMALL {
-            small @ 0..24 => Some(small.into()),
-            small @ 24..28 => {
-                let bytes = self.0.split_off(..1_usize << (small - 24))?;
-                Some(bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
-            }
-            _ => None,
-        }
-    }
-
-    fn number(&mut self) -> Option<i64> {
-        let is_negative = self.0.first()? & !SMALL == NEGATIVE;
-        let magnitude = i64::try_from(self.head(if is_negative { NEGATIVE } else { UNSIGNED })?).ok()?;
-        Some(if is_negative { !magnitude } else { magnitude })
-    }
-
-    fn string(&mut self, major: u8) -> Option<&'a [u8]> {
-        let length = usize::try_from(self.head(major)?).ok()?;
-        self.0.split_off(..length)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::doc::to_cbor;
+    use crate::command::named::NamedCommand;
+    use crate::doc::{Document, from_cbor, to_cbor};
+    use crate::kv::command::KvCommand;
+    use crate::kv::spec::{Bytes, KeyRange};
+    use crate::kv::txn::{Compare, Delete, Op, Put, Range, Relation, SortBy, Target};
 
     /// Favours the numbers at which the width changes.
     fn number() -> impl Strategy<Value = i64> {
@@ -135,8 +67,74 @@ mod tests {
         prop_oneof![3 => near_edges, 1 => any::<i64>()]
     }
 
+    fn bytes() -> impl Strategy<Value = Bytes> {
+        prop::sample::select(&[0, 0, 1, 23, 24, 300][..]).prop_map(|length| vec![7; length].into())
+    }
+
+    fn keys() -> impl Strategy<Value = KeyRange> {
+        (bytes(), bytes()).prop_map(|(key, end)| KeyRange { key, end })
+    }
+
+    fn compare() -> impl Strategy<Value = Compare> {
+        let relations = &[Relation::Equal, Relation::Greater, Relation::Less, Relation::NotEqual][..];
+        let numeric = prop::sample::select(vec![Target::Version, Target::Create, Target::Mod, Target::Lease]);
+        let target = prop_oneof![(numeric, number()).prop_map(|(make, it)| make(it)), bytes().prop_map(Target::Value)];
+        (keys(), prop::sample::select(relations), target).prop_map(|(keys, relation, target)| Compare {
+            keys,
+            relation,
+            target,
+        })
+    }
+
+    fn op() -> impl Strategy<Value = Op> {
+        let sorts = &[SortBy::Key, SortBy::Version, SortBy::Create, SortBy::Mod, SortBy::Value][..];
+        let parts = (0..10, keys(), prop::sample::select(sorts), prop::array::uniform6(number()), any::<[bool; 3]>());
+        parts.prop_map(|(kind, keys, sort, numbers, [first, second, third])| match kind {
+            0..3 => Op::Range(Range {
+                keys,
+                revision: numbers[0],
+                limit: numbers[1],
+                sort,
+                descending: first,
+                keys_only: second,
+                count_only: third,
+                min_mod_revision: numbers[2],
+                max_mod_revision: numbers[3],
+                min_create_revision: numbers[4],
+                max_create_revision: numbers[5],
+            }),
+            3..6 => {
+                let (key, value, lease) = (keys.key, keys.end, numbers[0]);
+                Op::Put(Put { key, value, lease, prev_kv: first, ignore_value: second, ignore_lease: third })
+            }
+            6..9 => Op::Delete(Delete { keys, prev_kv: first }),
+            _ => Op::Txn(Op::Delete(Delete { keys, prev_kv: first }).into()),
+        })
+    }
+
     proptest! {
         #![proptest_config(crate::seeded::config())]
+
+        #[test]
+        fn transactions_are_written_and_refused_as_by_serde(
+            compare in prop::collection::vec(compare(), 0..3),
+            [success, failure] in prop::array::uniform2(prop::collection::vec(op(), 0..3)),
+            (at, flipped) in any::<(prop::sample::Index, u8)>(),
+        ) {
+            let txn = Txn { compare, success, failure };
+            let is_flat = txn.ops().all(|op| !matches!(op, Op::Txn(_)));
+            let command = NamedCommand::Kv(KvCommand::Txn(txn.clone()));
+            let mut bytes = to_cbor(&command);
+            prop_assert_eq!(&encode_txn_command(&txn), &bytes);
+            prop_assert_eq!(decode_txn_command(&bytes), is_flat.then_some(txn));
+            prop_assert_eq!(NamedCommand::decode(&bytes), Some(command));
+
+            // Earlier releases read every command with serde, and all nodes must refuse the same ones.
+            let at = at.index(bytes.len());
+            bytes[at] ^= flipped;
+            let by_serde = from_cbor::<NamedCommand>(&bytes).filter(|read| to_cbor(read) == bytes);
+            prop_assert_eq!(NamedCommand::decode(&bytes).filter(|read| read.encode() == bytes), by_serde);
+        }
 
         #[test]
         fn bytes_are_those_of_serde(

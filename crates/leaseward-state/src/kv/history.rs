@@ -200,6 +200,14 @@ impl History {
         keys: &'a KeyRange,
         position: Position,
     ) -> impl Iterator<Item = &'a Arc<KeyValue>> {
+        // Most reads and conditions are of one current key, which needs no cursor.
+        let is_current_key = keys.end.is_empty() && (position == END || position > self.last());
+        let mut current = if is_current_key { self.index.live.get(&keys.key).map(|(_, kv)| kv) } else { None };
+        let mut merged = (!is_current_key).then(|| self.merge(keys, position));
+        std::iter::from_fn(move || current.take().or_else(|| merged.as_mut()?.next()))
+    }
+
+    fn merge<'a>(&'a self, keys: &'a KeyRange, position: Position) -> impl Iterator<Item = &'a Arc<KeyValue>> {
         let Index { live, checkpoints, .. } = &self.index;
         let next_checkpoint = move |key: &Bytes, position: Position| checkpoints.get_next(&(key.clone(), position));
         let next_old_key = move |key: &Bytes, position: Position| {
@@ -310,6 +318,8 @@ mod tests {
                 prop_assert!(history.is_consistent());
                 for (at, keys) in (0..).zip(&copies).skip(swept.0 as usize) {
                     prop_assert!(history.scan(&KeyRange::prefix(""), (at, 0)).map(Arc::as_ref).eq(keys.values()));
+                    let one = KeyRange::one(vec![1]);
+                    prop_assert!(history.scan(&one, (at, 0)).map(Arc::as_ref).eq(keys.get(&one.key)));
                 }
             }
         }
