@@ -3,9 +3,12 @@
 //! Invariant: a process that also watches the live tree does not count, because it has followed the switch.
 
 use std::collections::HashSet;
+use std::ffi::CStr;
 use std::fs;
 use std::os::unix::fs::DirEntryExt as _;
 use std::path::{Path, PathBuf};
+
+use rustix::fs::readlinkat_raw;
 
 use super::binds;
 use super::location::identity;
@@ -61,15 +64,26 @@ fn watchers(device: u64) -> Vec<Watcher> {
     let watcher = |entry: fs::DirEntry| {
         let process = entry.file_name().to_str()?.parse().ok().filter(|process| *process != std::process::id())?;
         let mut inodes = HashSet::new();
-        for descriptor in fs::read_dir(entry.path().join("fd")).ok()?.flatten().take(WATCHER_DESCRIPTORS_MAX) {
-            if fs::read_link(descriptor.path()).is_ok_and(|target| target == Path::new("anon_inode:inotify")) {
-                let info = fs::read_to_string(entry.path().join("fdinfo").join(descriptor.file_name()));
-                inodes.extend(info.unwrap_or_default().lines().filter_map(|line| watched_inode(line, device)));
-            }
+        for descriptor in inotify_descriptors(&entry.path())? {
+            let info = fs::read_to_string(entry.path().join("fdinfo").join(descriptor));
+            inodes.extend(info.unwrap_or_default().lines().filter_map(|line| watched_inode(line, device)));
         }
         (!inodes.is_empty()).then_some(Watcher { process, inodes })
     };
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(watcher).collect()
+}
+
+/// Each version visits every descriptor of the machine, so the links are read without a path lookup or an allocation.
+fn inotify_descriptors(process: &Path) -> Option<Vec<String>> {
+    const INOTIFY: &[u8] = b"anon_inode:inotify";
+    let dir = fs::File::open(process.join("fd")).ok()?;
+    let is_inotify = |name: &CStr| {
+        let mut target = [0; INOTIFY.len() + 1];
+        readlinkat_raw(&dir, name, &mut target[..]).is_ok_and(|length| target[..length] == *INOTIFY)
+    };
+    let entries = rustix::fs::Dir::read_from(&dir).ok()?.flatten().take(WATCHER_DESCRIPTORS_MAX);
+    let found = entries.filter(|entry| is_inotify(entry.file_name()));
+    Some(found.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
 }
 
 /// Reads a line of `fdinfo`, such as `inotify wd:1 ino:2a sdev:800001 mask:100`.

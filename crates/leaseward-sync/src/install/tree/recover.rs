@@ -137,6 +137,7 @@ impl Applier {
         }
         let root = self.parent.child(&self.names.live)?;
         self.remove_sharing_tree(&self.names.next.clone(), &root, &record, &mut stamps)?;
+        self.keep_if_in_use(&self.names.trash)?;
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.trash)?;
         self.save_stamps(live, &root, &record.manifest, stamps)
@@ -162,6 +163,7 @@ impl Applier {
         let state = *self.slots.state();
         // Rename the tree durably before deleting it, so that a crash cannot leave a partial tree as the previous one.
         self.rename_previous_for_deletion()?;
+        self.keep_if_in_use(&self.names.trash)?;
         self.steps.before(Step::SyncParent)?;
         self.parent.sync()?;
         self.write_state(State { previous: None, ..state })?;
@@ -182,6 +184,7 @@ impl Applier {
     /// Deletes the older retained tree.
     fn retire_previous(&mut self) -> Result<()> {
         self.rename_previous_for_deletion()?;
+        self.keep_if_in_use(&self.names.trash)?;
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.trash)
     }
@@ -189,6 +192,9 @@ impl Applier {
     /// Frees a name by deleting its tree. If that fails, as with an immutable file, renames the tree instead: an old
     /// tree must not block the next version.
     pub(super) fn clear(&mut self, name: &str) -> Result<()> {
+        if name == self.names.trash {
+            self.keep_if_in_use(name)?;
+        }
         self.steps.before(Step::RemoveTree)?;
         let error = match self.parent.remove_tree(name) {
             Ok(()) => return Ok(()),
@@ -209,10 +215,10 @@ impl Applier {
     }
 
     /// Renames the older retained tree for deletion, so that a partly deleted tree never counts as the previous one.
+    /// Whoever deletes it first looks for processes that use it, which takes too long to be part of a switch.
     pub(super) fn rename_previous_for_deletion(&mut self) -> Result<()> {
         self.save_edits_of_previous()?;
         self.clear(&self.names.trash.clone())?;
-        self.keep_if_in_use(&self.names.previous)?;
         if self.parent.stat(&self.names.previous)?.is_some() {
             self.steps.before(Step::RetirePrevious)?;
             self.parent.rename(&self.names.previous, &self.names.trash)?;

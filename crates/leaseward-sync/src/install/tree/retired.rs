@@ -140,9 +140,9 @@ fn late_edits(outer: &Dir, ignore: &Patterns) -> Result<(Dir, Vec<String>)> {
 /// Describes a process that works in a replaced tree of `target`, or watches one. An operator's idle shell does not
 /// count, because a member that is reported as drifted holds up `leaseward wait`.
 pub(crate) fn stale_process(target: &Path) -> Result<Option<String>> {
-    let Ok(Names { previous, held, in_use, .. }) = Names::new(target) else { return Ok(None) };
+    let Ok(Names { previous, held, trash, in_use, .. }) = Names::new(target) else { return Ok(None) };
     let parent = parent_of(target);
-    let daemon = cwd::within(parent, &[&previous, &held, &in_use])?.iter().find_map(|user| {
+    let daemon = cwd::within(parent, &[&previous, &held, &trash, &in_use])?.iter().find_map(|user| {
         Some(format!(
             "the working directory of process {} ({}) is an old version: restart it; to avoid this, set layout=files \
              or reload.restart=true",
@@ -155,7 +155,8 @@ pub(crate) fn stale_process(target: &Path) -> Result<Option<String>> {
     }
 
     let set_aside = std::fs::read_dir(parent.join(in_use)).into_iter().flatten().flatten().map(|entry| entry.path());
-    let trees = [parent.join(previous), parent.join(held)].into_iter().filter(|tree| tree.exists()).chain(set_aside);
+    let trees =
+        [previous, held, trash].map(|name| parent.join(name)).into_iter().filter(|tree| tree.exists()).chain(set_aside);
     Ok(watches::left_in(&trees.map(root_in).collect::<Vec<_>>(), target).into_iter().find_map(|(process, _)| {
         let name = std::fs::read_to_string(format!("/proc/{process}/comm")).ok()?;
         Some(format!(

@@ -190,6 +190,7 @@ impl Applier {
         let state = *self.slots.state();
         self.write_state(state)?;
         self.save_edits_of_previous()?;
+        self.keep_if_in_use(&self.names.trash)?;
         save_late_edits(&self.parent, &self.names.trash, (&self.state_dir, &self.target()), &self.ignore)?;
 
         let Some(live) = state.live else { return Ok(()) };

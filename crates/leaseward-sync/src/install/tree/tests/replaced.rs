@@ -57,6 +57,24 @@ fn working_directory_is_kept_until_its_process_ends() {
 }
 
 #[test]
+fn working_directory_is_kept_if_the_agent_stops_before_its_cleanup() {
+    let machine = Machine::new();
+    let mut applier = machine.open();
+    apply(&mut applier, 1);
+    let mut process = Command::new("cat").current_dir(machine.path("d")).stdin(Stdio::piped()).spawn().unwrap();
+    apply(&mut applier, 2);
+    let mut is_switched = false;
+    applier.steps.hook = Some(Box::new(move |step| !std::mem::replace(&mut is_switched, step == Step::KeepPrevious)));
+    install(&mut applier, 3, &Published::new(&[("d/a", "3")])).unwrap_err();
+    assert!(stale_process(&machine.dirs.target).unwrap().is_some());
+
+    drop(applier);
+    assert_eq!(machine.open().live().unwrap().version, 3);
+    assert_eq!(fs::read_to_string(format!("/proc/{}/cwd/a", process.id())).unwrap(), "1");
+    process.wait().unwrap();
+}
+
+#[test]
 fn watched_tree_is_reported_and_kept_unless_the_watcher_follows() {
     use rustix::fs::inotify::{CreateFlags, WatchFlags, add_watch, init};
     for watched in ["", "d", "d/a"] {
