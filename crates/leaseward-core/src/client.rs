@@ -231,14 +231,21 @@ impl Client {
 
     async fn connection(&self) -> Result<Connection, CallError> {
         let closed = &self.shared.lifecycle.closed;
-        if self.owner().is_none()
-            && !closed.is_cancelled()
-            && let Some(connection) = self.shared.connection.try_lock().ok().and_then(|slot| self.usable(slot.as_ref()))
-        {
+        if let Some(connection) = self.open_connection().filter(|_| !closed.is_cancelled()) {
             return Ok(connection);
         }
         // Boxed, so that the state of a handshake is not part of every request's future.
         closed.run_until_cancelled(Box::pin(self.connect())).await.unwrap_or_else(|| Err(client_closed()))
+    }
+
+    /// Returns the connection for the next request, if that needs no wait.
+    fn open_connection(&self) -> Option<Connection> {
+        let own = self.shared.connection.try_lock().ok()?;
+        match self.owner() {
+            None => self.usable(own.as_ref()),
+            // `connect` closes the connection of a detour that has ended.
+            Some(owner) => owner.open_connection().filter(|_| own.is_none()),
+        }
     }
 
     fn usable(&self, connection: Option<&Connection>) -> Option<Connection> {

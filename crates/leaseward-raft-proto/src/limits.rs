@@ -141,5 +141,10 @@ pub const VOTE_WITHIN: Duration = Duration::from_secs(3);
 /// A connection is closed after this long without a request in progress or a byte of a response.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How much longer an agent's long poll waits on the connection of its renewals. It bounds how long a node keeps the
+/// connection of a machine that has lost power.
+#[doc(hidden)]
+pub const IDLE_POLL_WAIT: Duration = Duration::from_secs(50);
+
 /// At the connection limit, a connection that sent a request this recently is closed only after those that never did.
 pub(crate) const RECENTLY_USED: Duration = Duration::from_secs(1);

@@ -60,6 +60,7 @@ pub mod internal {
     pub use super::slots::shares::{Traffic, local_slots};
     #[cfg(feature = "server")]
     pub use super::throttle::Throttle;
+    pub use super::wire::idle::IdlePoll;
     pub use super::yielding::Yielding;
     pub use crate::runtime::duplex::Socket;
 

@@ -311,7 +311,7 @@ fn wire_types() {
         RpcRequest::PlaintextCallers, RpcRequest::Announce { .. }, RpcRequest::ServiceOrder { .. },
         RpcRequest::Lease { .. }, RpcRequest::AwaitGrant(_),
         RpcRequest::SetHead(_), RpcRequest::Timers(_), RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth,
-        RpcRequest::Remaining(_), RpcRequest::Stats, RpcRequest::Poll(_));
+        RpcRequest::Remaining(_), RpcRequest::Stats, RpcRequest::Poll(_), RpcRequest::Idle(_));
     check_enum!("answer", samples::tls::all_responses(), RpcResponse:
         RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
         RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),

@@ -244,3 +244,10 @@ pub(crate) const CLIENT_SHARES: u32 = 30;
 
 /// From this level on, the state records who created a join token, and a CA rotation ends the unused ones.
 pub(crate) const JOIN_TOKEN_CREATORS: u32 = 30;
+
+/// From this level on, a node can hold an idle agent's long polls for a minute.
+#[doc(hidden)]
+pub const IDLE_POLLS: u32 = 30;
+
+/// From this level on, the next machine of a companion probes its addresses while the service moves there.
+pub(crate) const EARLY_PROBES: u32 = 30;

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::audit::Principal;
+use crate::config::Digest;
 use crate::doc::from_cbor;
 use crate::kv::is_key_table;
 use crate::kv::spec::Bytes;
@@ -88,6 +89,10 @@ pub enum Topic {
     Timers,
     /// All access tokens.
     Tokens,
+    /// The TLS policy and the join tokens.
+    Tls,
+    /// One enrolled key.
+    Enrolment(Digest),
     /// All documents of the table with this name.
     Table(Box<str>),
     /// The key-value store.
@@ -119,6 +124,8 @@ impl Topic {
             RecordKey::Set(_) => [Some(Self::Sets), object],
             RecordKey::Timer(_) => [Some(Self::Timers), object],
             RecordKey::Access => [Some(Self::Tokens), object],
+            RecordKey::Tls => [Some(Self::Tls), object],
+            RecordKey::Enrolment(key) => [Some(Self::Enrolment(*key)), object],
             RecordKey::Doc(table, _) if is_key_table(table) => [Some(Self::Keys), None],
             RecordKey::Doc(table, _) => [Some(Self::Table(table.clone())), object],
             _ => [None, object],

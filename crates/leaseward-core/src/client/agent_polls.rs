@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use leaseward_raft_proto::codec::encoded_len;
+use leaseward_raft_proto::limits::IDLE_POLL_WAIT;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
+use leaseward_raft_proto::net::internal::IdlePoll;
 use leaseward_raft_proto::net::wire::{AgentQuery, AgentQueryResult, MachineView, RpcRequest, RpcResponse};
+use leaseward_state::feature::IDLE_POLLS;
 use leaseward_state::internal::{Doc, Extended, Extensions, NamedPoll, Orders, ReplicaPoll, ReplicaView, Respond};
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Code, Command, MachineName, Request, Revision};
@@ -46,7 +49,7 @@ impl Client {
     }
 
     /// Sends a poll once, unless the connected node is too old to decode it.
-    pub(crate) async fn poll_negotiated<P>(&self, negotiator: &mut Negotiator, poll: P) -> Result<P::Response, Error>
+    pub(crate) async fn poll_negotiated<P>(&self, negotiator: Negotiator, poll: P) -> Result<P::Response, Error>
     where
         P: Respond + Into<Doc<NamedPoll>>,
     {
@@ -61,7 +64,7 @@ impl Client {
     /// replicas.
     pub(crate) async fn replica_view(
         &self,
-        negotiator: &mut Negotiator,
+        negotiator: Negotiator,
         poll: ReplicaPoll,
     ) -> Result<Option<ReplicaView>, Error> {
         let turn = self.turn();
@@ -88,7 +91,7 @@ impl Client {
 
     /// Proposes an idempotent command, through a node that can decode it. The caller retries.
     pub(crate) async fn write_negotiated(&self, command: Command) -> Result<(), Error> {
-        let mut negotiator = Negotiator::requiring_level(command.feature_level());
+        let negotiator = Negotiator::requiring_level(command.feature_level());
         let request = RpcRequest::Propose(Request { key: None, named: false, command });
         match negotiator.request(self, &request, WRITE_WITHIN).await? {
             RpcResponse::Proposed(outcome) => match Result::<Committed, NotCommitted>::from(outcome) {
@@ -102,15 +105,32 @@ impl Client {
         }
     }
 
+    /// As [`Client::request_on`], but an agent's standing poll waits longer where [`Client::may_idle`] allows it.
+    pub(crate) async fn long_poll(
+        &self,
+        connection: &Connection,
+        request: &RpcRequest,
+        timeout: Duration,
+    ) -> Result<(RpcResponse, usize), CallError> {
+        let idle = IdlePoll::of(request).filter(|_| self.may_idle(connection)).map(RpcRequest::Idle);
+        let timeout = if idle.is_some() { timeout + IDLE_POLL_WAIT } else { timeout };
+        self.request_on(connection, idle.as_ref().unwrap_or(request), timeout).await
+    }
+
+    /// Returns whether the node is known to read an [`IdlePoll`], and renewals would detect its loss.
+    pub(super) fn may_idle(&self, connection: &Connection) -> bool {
+        self.owner().is_some() && connection.feature_level() >= Some(IDLE_POLLS)
+    }
+
     async fn poll_orders(&self, request: &RpcRequest) -> Result<RpcResponse, CallError> {
         self.poll_orders_on(self.connection().await?, request).await
     }
 
     async fn poll_orders_on(&self, connection: Connection, request: &RpcRequest) -> Result<RpcResponse, CallError> {
-        let before = connection.bytes_heard();
-        let response = self.request_on(&connection, request, VIEW_WITHIN + self.allowance()).await;
+        let response = self.long_poll(&connection, request, VIEW_WITHIN + self.allowance()).await;
         // Also after a failure: a view that made a renewal time out must not do so again.
-        if connection.bytes_heard() - before > SHARED_BYTES_MAX as u64 {
+        let bytes = response.as_ref().map_or_else(|_| connection.last_response_bytes(), |(it, _)| encoded_len(it));
+        if bytes > SHARED_BYTES_MAX {
             self.detour(self.turn());
         }
         let (response, turn) = response?;
@@ -146,7 +166,7 @@ impl Client {
     ) -> Result<Option<(AgentQuery, Connection)>, CallError> {
         let connection = self.connection().await?;
         match self
-            .request_on(&connection, &RpcRequest::Questions { machine: machine.clone() }, timeout + self.allowance())
+            .long_poll(&connection, &RpcRequest::Questions { machine: machine.clone() }, timeout + self.allowance())
             .await?
         {
             (RpcResponse::Question(query), _) => Ok(query.map(|query| (query, connection))),

@@ -5,13 +5,15 @@
 
 use std::sync::Arc;
 
+use leaseward_raft::limits::IDLE_POLL_WAIT;
 use leaseward_raft::net::connection::{CallError, Connection};
 use leaseward_raft::net::connector::Connector;
+use leaseward_raft::net::internal::IdlePoll;
 use leaseward_raft::net::wire::{EnrolRequest, Hello, Issued, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::random;
 use leaseward_raft::tls::tokens::Invitation;
-use leaseward_raft::tls::{ClientTls, Key, Tls, TlsFiles};
+use leaseward_raft::tls::{ClientTls, Credentials, Key, Tls, TlsFiles};
 use leaseward_state::tls::{MachineRole, TlsMode};
 use leaseward_state::{Code, MachineName, UnixMillis};
 use tokio::time::{Instant, sleep};
@@ -21,7 +23,7 @@ use super::Client;
 use super::lockout::{is_lockout, lockout_repair};
 use super::negotiate::unexpected;
 use crate::error::{Error, Result};
-use crate::limits::{CHECK_IN_INTERVAL, ENROL_WITHIN};
+use crate::limits::{CHECK_IN_INTERVAL, ENROL_WITHIN, VIEW_WITHIN};
 
 /// A failing check-in is logged once it has failed this many times in a row.
 const FAILURES_BEFORE_LOGGING: u32 = 3;
@@ -131,6 +133,7 @@ pub async fn keep_current(client: Client, tls: Tls) {
 
     let (mut failures, mut presented, mut is_locked_out) = (0_u32, None, false);
     loop {
+        let mut reported = None;
         let round = async {
             let Some(credentials) = tls.reload().await? else { return Ok(false) };
             // The node takes the key from the connection.
@@ -141,6 +144,7 @@ pub async fn keep_current(client: Client, tls: Tls) {
             let request = RpcRequest::CheckIn { status: credentials.status(), known: credentials.trust.revision };
             shared_key.take_if(|key| *key != credentials.certificate.subject.key);
             let may_share = shared_key.is_some() && tls.mode() > Some(TlsMode::Prefer) && failures == 0;
+            reported = may_share.then_some(credentials);
             let client = if may_share { &sharing } else { &client };
             match client.ask(&request, CHECK_IN_INTERVAL).await? {
                 RpcResponse::Issued(issued) => save(&tls, *issued).await,
@@ -170,6 +174,30 @@ pub async fn keep_current(client: Client, tls: Tls) {
 
         // A rotation waits for the report of a change.
         sleep(if matches!(result, Ok(true)) { CHECK_IN_INTERVAL / 20 } else { CHECK_IN_INTERVAL }).await;
+        if let (Ok(false), Some(reported)) = (result, reported) {
+            tokio::select! {
+                () = files_changed(&tls, &reported) => {}
+                () = check_in_needed(&sharing, &reported) => {}
+            }
+        }
+    }
+}
+
+/// Waits until the machine's files differ from `reported`, or cannot be read.
+async fn files_changed(tls: &Tls, reported: &Credentials) {
+    let is_same = |now: Arc<Credentials>| now.status() == reported.status() && now.trust == reported.trust;
+    while tls.reload().await.is_ok_and(|now| now.is_some_and(is_same)) {
+        sleep(CHECK_IN_INTERVAL).await;
+    }
+}
+
+/// Waits until the node has a reason for another check-in. Returns at once if the node cannot wait for that.
+async fn check_in_needed(sharing: &Client, reported: &Credentials) {
+    let Some(connection) = sharing.open_connection().filter(|open| sharing.may_idle(open)) else { return };
+    let request = RpcRequest::Idle(IdlePoll::Certificate(reported.status(), reported.trust.revision));
+    if sharing.request_on(&connection, &request, IDLE_POLL_WAIT + VIEW_WITHIN).await.is_err() {
+        // The members of a lost voter must renew first.
+        sleep(random::between(CHECK_IN_INTERVAL / 2, CHECK_IN_INTERVAL)).await;
     }
 }
 

@@ -16,11 +16,10 @@ use crate::client::{Client, is_node_specific};
 use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, RETRY_PAUSE};
 
-/// Remembers the process that was asked last, and the feature level that it can read.
-#[derive(Clone)]
+/// Sends requests that need a feature level. A connection remembers its node's level, so that is requested only once.
+#[derive(Clone, Copy)]
 pub(crate) struct Negotiator {
     needs: u32,
-    cached_level: Option<(u128, u32)>,
 }
 
 impl Default for Negotiator {
@@ -32,20 +31,19 @@ impl Default for Negotiator {
 impl Negotiator {
     /// Returns one for requests that need this feature level.
     pub(crate) fn requiring_level(needs: u32) -> Self {
-        Self { needs, cached_level: None }
+        Self { needs }
     }
 
     /// Returns the client's connection, or `LW0107` if its node is too old.
-    pub(crate) async fn connection(&mut self, client: &Client) -> Result<Connection> {
+    pub(crate) async fn connection(self, client: &Client) -> Result<Connection> {
         let connection = client.connection().await?;
-        let level = match self.cached_level {
-            Some((instance, level)) if instance == connection.instance() => level,
-            _ => match accepted(connection.call(&RpcRequest::Status, ATTEMPT + client.allowance()).await?)? {
+        let level = match connection.feature_level() {
+            Some(level) => level,
+            None => match accepted(connection.call(&RpcRequest::Status, ATTEMPT + client.allowance()).await?)? {
                 RpcResponse::Status(status) => status.feature_level,
                 other => return Err(unexpected(&other)),
             },
         };
-        self.cached_level = Some((connection.instance(), level));
         let needs = self.needs;
         if level < needs {
             let why = format!(
@@ -60,12 +58,7 @@ impl Negotiator {
 
     /// Sends an idempotent request, and skips nodes that are too old, silent or unavailable.
     /// Starts no attempt after `timeout`.
-    pub(crate) async fn request(
-        &mut self,
-        client: &Client,
-        request: &RpcRequest,
-        timeout: Duration,
-    ) -> Result<RpcResponse> {
+    pub(crate) async fn request(self, client: &Client, request: &RpcRequest, timeout: Duration) -> Result<RpcResponse> {
         let (deadline, mut too_old) = (Instant::now() + timeout, 0);
         loop {
             let connection = self.connection(client).await;

@@ -10,6 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
 use leaseward_raft_proto::net::connection::CallError;
+use leaseward_raft_proto::net::internal::IdlePoll;
 use leaseward_raft_proto::net::wire::RpcRequest;
 use leaseward_raft_proto::net::wire::timer::TimerQuery;
 use tokio::time::Instant;
@@ -60,6 +61,8 @@ impl Client {
         let needs_only_cpu = match request {
             RpcRequest::View { known, .. } => known.0 != 0,
             RpcRequest::Status | RpcRequest::Questions { .. } | RpcRequest::Timers(TimerQuery::Needed(_)) => true,
+            RpcRequest::Idle(IdlePoll::View(_, known)) => known.0 != 0,
+            RpcRequest::Idle(_) => true,
             _ => false,
         };
         needs_only_cpu && matches!(error, CallError::Timeout) && self.owner().is_some()

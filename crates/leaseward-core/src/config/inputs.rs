@@ -1,7 +1,5 @@
 //! Polls the voters for what a set's templates read, for an agent or a program.
 
-use std::sync::{Mutex, PoisonError};
-
 use leaseward_state::feature::TEMPLATE_INPUTS;
 use leaseward_state::internal::{InputReads, InputsPoll};
 use leaseward_state::{Code, MachineName, SetName};
@@ -15,12 +13,11 @@ pub(crate) struct ClusterInputs {
     client: Client,
     /// `None` for a program, which reads with its own rights.
     machine: Option<MachineName>,
-    negotiator: Mutex<Negotiator>,
 }
 
 impl ClusterInputs {
     pub(crate) fn new(client: Client, machine: Option<MachineName>) -> Self {
-        Self { client, machine, negotiator: Mutex::new(Negotiator::requiring_level(TEMPLATE_INPUTS)) }
+        Self { client, machine }
     }
 }
 
@@ -28,13 +25,12 @@ impl InputSource for ClusterInputs {
     fn poll<'a>(&'a self, set: &'a SetName, version: u64, reads: &'a InputReads, seen: Option<u64>) -> Polling<'a> {
         let poll = InputsPoll { set: set.clone(), machine: self.machine.clone(), version, reads: reads.clone(), seen };
         Box::pin(async move {
-            let mut negotiator = self.negotiator.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let negotiator = Negotiator::requiring_level(TEMPLATE_INPUTS);
             let mut untried = self.client.addresses().len();
             loop {
                 let turn = self.client.turn();
-                let error = match self.client.poll_negotiated(&mut negotiator, poll.clone()).await {
+                let error = match self.client.poll_negotiated(negotiator, poll.clone()).await {
                     Ok(view) => {
-                        *self.negotiator.lock().unwrap_or_else(PoisonError::into_inner) = negotiator;
                         // The order that says so is on its way.
                         return view.ok_or_else(|| InputsError::Unavailable("the set's policy has changed".into()));
                     }

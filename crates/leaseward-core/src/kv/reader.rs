@@ -1,6 +1,6 @@
 //! Sends the store's polls on a connection of its own, to a node that can decode them.
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
@@ -16,13 +16,13 @@ use crate::limits::WRITE_WITHIN;
 
 pub(super) struct Reader {
     client: Client,
-    /// From the last request that succeeded. Each request works on a copy, so that they can run concurrently.
-    negotiated: Mutex<Option<Negotiator>>,
+    /// Whether a node has accepted a request.
+    is_supported: AtomicBool,
 }
 
 impl Reader {
     pub(super) fn new(client: &Client) -> Self {
-        Self { client: client.another(), negotiated: Mutex::default() }
+        Self { client: client.another(), is_supported: AtomicBool::new(false) }
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -32,7 +32,7 @@ impl Reader {
     /// Fails with `LW0107` if every node is too old. Such a node could close the connection instead of refusing a
     /// write.
     pub(super) async fn check_support(&self) -> Result<()> {
-        if self.negotiated().is_none() {
+        if !self.is_supported.load(Ordering::Relaxed) {
             self.send(&RpcRequest::Ping, WRITE_WITHIN).await?;
         }
         Ok(())
@@ -60,13 +60,8 @@ impl Reader {
     }
 
     async fn send(&self, request: &RpcRequest, timeout: Duration) -> Result<RpcResponse> {
-        let mut negotiator = self.negotiated().clone().unwrap_or_else(|| Negotiator::requiring_level(KEYS));
-        let response = negotiator.request(&self.client, request, timeout).await?;
-        *self.negotiated() = Some(negotiator);
+        let response = Negotiator::requiring_level(KEYS).request(&self.client, request, timeout).await?;
+        self.is_supported.store(true, Ordering::Relaxed);
         Ok(response)
-    }
-
-    fn negotiated(&self) -> MutexGuard<'_, Option<Negotiator>> {
-        self.negotiated.lock().expect("the lock is not poisoned")
     }
 }

@@ -22,12 +22,12 @@ const FAILURES_MAX: u32 = 3;
 /// Waits until no planned move off the server, or off the whole machine, is possible or in progress. If a primary
 /// remains, its stop is handled like a crash. Cancel safe.
 pub(crate) async fn step_down(client: &Client, machine: &MachineName, server: Option<&ServerName>) {
-    let (mut negotiator, mut failures) = (Negotiator::requiring_level(REPLICAS), 0);
+    let (negotiator, mut failures) = (Negotiator::requiring_level(REPLICAS), 0);
     let is_leaving = |other: &ServerName| server.is_none_or(|server| server == other);
 
     let moves = async {
         while failures < FAILURES_MAX {
-            match client.replica_view(&mut negotiator, ReplicaPoll(machine.clone(), Revision(0))).await {
+            match client.replica_view(negotiator, ReplicaPoll(machine.clone(), Revision(0))).await {
                 Ok(view) => {
                     let view = view.unwrap_or_default();
                     match view.movable.into_iter().find(|(_, run)| is_leaving(&run.server)) {

@@ -44,10 +44,10 @@ pub(crate) fn run(session: &AgentContext<'_>, stop: CancellationToken) -> impl F
 /// Waits until a timer can run on this machine.
 pub(crate) async fn until_needed(client: Client, machine: &MachineName) {
     let request = RpcRequest::Timers(TimerQuery::Needed(machine.clone()));
-    let mut negotiator = Negotiator::default();
+    let negotiator = Negotiator::default();
     loop {
         let poll =
-            async { client.request_on(&negotiator.connection(&client).await.ok()?, &request, POLL_TIMEOUT).await.ok() };
+            async { client.long_poll(&negotiator.connection(&client).await.ok()?, &request, POLL_TIMEOUT).await.ok() };
         match poll.await {
             Some((RpcResponse::Timers(TimerResponse::Needed(true)), _)) => return,
             Some((RpcResponse::Timers(_), _)) => {}

@@ -36,7 +36,7 @@ impl StopRequests {
     }
 
     pub(super) async fn follow(&self, client: &Client, session: SessionId) -> Infallible {
-        let mut negotiator = Negotiator::requiring_level(TEMPLATE_INPUTS);
+        let negotiator = Negotiator::requiring_level(TEMPLATE_INPUTS);
         loop {
             while self.attempts.is_closed() {
                 self.subscribed.notified().await;
@@ -47,7 +47,7 @@ impl StopRequests {
                 let connection = negotiator.connection(client).await?;
                 tokio::select! {
                     biased;
-                    response = client.poll_negotiated(&mut negotiator, TimerStopsPoll(session, current)) => response,
+                    response = client.poll_negotiated(negotiator, TimerStopsPoll(session, current)) => response,
                     // The node that the worker has left may never learn of a stop.
                     () = connection.retired() => Err(Error::Unavailable("the worker switched to another node".into())),
                 }

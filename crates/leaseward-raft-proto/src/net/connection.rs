@@ -4,16 +4,17 @@
 //! dead and accept another one under its node ID.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use leaseward_os::internal::spawn;
-use tokio::io::{BufReader, split};
+use tokio::io::{AsyncRead, BufReader, split};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+use crate::codec::Kind;
 use crate::limits::{HELLO_TIMEOUT, PEER_PING_INTERVAL, UPLOAD_BYTES_PER_SECOND_MIN};
 use crate::net::connector::Connector;
 use crate::net::frame::{self, FrameError};
@@ -79,12 +80,32 @@ struct Shared {
     retired: watch::Sender<bool>,
     address: String,
     received: BytesReceived,
+    observed: Arc<Observed>,
     path: Path,
     tasks: Vec<AbortHandle>,
-    kind: crate::codec::Kind,
+    kind: Kind,
     node: NodeId,
     instance: u128,
     cluster: u128,
+}
+
+/// What the connection's reader has learned from the responses.
+#[derive(Default)]
+struct Observed {
+    feature_level: OnceLock<u32>,
+    last_frame_bytes: AtomicUsize,
+}
+
+impl Observed {
+    async fn read(&self, stream: &mut (impl AsyncRead + Unpin), kind: Kind) -> Result<(u64, RpcResponse), FrameError> {
+        let head = frame::head(stream, kind).await?;
+        self.last_frame_bytes.store(head.size, Ordering::Relaxed);
+        let (id, response) = frame::body(stream, kind, head, None).await?;
+        if let RpcResponse::Status(status) = &response {
+            self.feature_level.get_or_init(|| status.feature_level);
+        }
+        Ok((id, response))
+    }
 }
 
 impl Drop for Shared {
@@ -161,9 +182,11 @@ impl Connection {
         let (pending, close_reader, measured) = (Arc::clone(&waiting), close.clone(), path.clone());
         // A larger response bypasses the buffer.
         let capacity = if hello.node.is_some() { 64 << 10 } else { 8 << 10 };
+        let observed = Arc::<Observed>::default();
+        let observer = Arc::clone(&observed);
         let reader = spawn(async move {
             let mut read = BufReader::with_capacity(capacity, read);
-            while let Ok((id, response)) = frame::read::<(u64, RpcResponse)>(&mut read, kind).await {
+            while let Ok((id, response)) = observer.read(&mut read, kind).await {
                 if id == MEASURED_PING_ID {
                     measured.finish_ping();
                 }
@@ -196,6 +219,7 @@ impl Connection {
             retired,
             address,
             received,
+            observed,
             path,
             tasks,
             kind,
@@ -250,6 +274,20 @@ impl Connection {
     #[must_use]
     pub fn bytes_heard(&self) -> u64 {
         self.shared.received.bytes()
+    }
+
+    /// Returns the size of the response that is arriving, or else of the last one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_response_bytes(&self) -> usize {
+        self.shared.observed.last_frame_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the feature level that the other side can read, once it has responded to [`RpcRequest::Status`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn feature_level(&self) -> Option<u32> {
+        self.shared.observed.feature_level.get().copied()
     }
 
     /// Returns what is known of the network between both ends.
@@ -420,7 +458,7 @@ const IGNORED_RESPONSE_ID: u64 = 0;
 const MEASURED_PING_ID: u64 = u64::MAX;
 
 /// Sends periodic pings, which show the peer that this process is alive.
-async fn send_pings(frames: Outbox, kind: crate::codec::Kind, path: Path) {
+async fn send_pings(frames: Outbox, kind: Kind, path: Path) {
     let mut ticker = interval(PEER_PING_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

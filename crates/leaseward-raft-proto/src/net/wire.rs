@@ -9,6 +9,7 @@
 
 mod agent;
 mod block;
+pub(super) mod idle;
 mod security;
 pub mod timer;
 mod views;
@@ -413,6 +414,9 @@ pub enum RpcRequest {
     /// A capability's read or long poll. Only for nodes that can read feature level 23; they refuse a later poll.
     #[doc(hidden)]
     Poll(Doc<NamedPoll>),
+    /// An agent's long poll that waits longer. Only for nodes that can read feature level 30.
+    #[doc(hidden)]
+    Idle(idle::IdlePoll),
 }
 
 impl RpcRequest {

@@ -86,21 +86,24 @@ impl AgentQueries {
 
     /// Long-polls for a query to a machine. Returns `None` on timeout. Cancel safe.
     pub(crate) async fn next(&self, machine: &MachineName) -> Option<AgentQuery> {
+        let deliver = || self.waiting().values_mut().filter(|it| it.machine == *machine).find_map(Waiting::deliver);
+        timeout(AGENT_QUERY_POLL, self.until(deliver)).await.ok()
+    }
+
+    /// Waits until there is a query to a machine, without delivering it. Cancel safe.
+    pub(crate) async fn pending(&self, machine: &MachineName) {
+        self.until(|| self.waiting().values().any(|it| it.machine == *machine && it.query.is_some()).then_some(()))
+            .await;
+    }
+
+    async fn until<T>(&self, find: impl Fn() -> Option<T>) -> T {
         let mut changed = self.changed.subscribe();
-        let next_query = async {
-            loop {
-                changed.borrow_and_update();
-                let next_query = self
-                    .waiting()
-                    .values_mut()
-                    .filter(|waiting| waiting.machine == *machine)
-                    .find_map(Waiting::deliver);
-                if next_query.is_some() || changed.changed().await.is_err() {
-                    return next_query;
-                }
+        loop {
+            if let Some(found) = find() {
+                return found;
             }
-        };
-        timeout(AGENT_QUERY_POLL, next_query).await.ok()?
+            changed.changed().await.expect("the sender is part of `self`");
+        }
     }
 
     /// Delivers a result to its caller, if the query is still pending.

@@ -11,6 +11,7 @@ mod client;
 mod consensus;
 mod content;
 mod dispatch;
+mod idle;
 pub(crate) mod leases;
 mod local_users;
 mod permissions;
@@ -143,6 +144,11 @@ impl Serve for Server {
             let code = if is_trusted { Code::MalformedMessage } else { Code::PermissionDenied };
             return failed(code, "only cluster nodes may send this request");
         }
+        let request = match request {
+            // Boxed, so that other requests do not carry its size.
+            RpcRequest::Idle(poll) => Box::pin(server.hold(&caller, &from, poll)).await,
+            other => other,
+        };
         server.handle_caller(&caller, &from, request).await.unwrap_or_else(Into::into)
     }
 

@@ -364,6 +364,8 @@ pub(crate) fn all_requests() -> Vec<RpcRequest> {
         RpcRequest::Poll(leaseward_state::internal::NodeHealthPoll.into()),
         RpcRequest::Poll(leaseward_state::internal::UnitsPoll(machine()).into()),
         RpcRequest::Poll(leaseward_state::internal::EarlierVersionPoll("app".parse().expect("a name"), 2).into()),
+        RpcRequest::Idle(leaseward_raft::net::internal::IdlePoll::View(machine(), Revision(0))),
+        RpcRequest::Idle(leaseward_raft::net::internal::IdlePoll::Certificate(STATUS, Revision(1))),
     ];
     [super::rpc_requests(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

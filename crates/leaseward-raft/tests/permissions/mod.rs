@@ -4,6 +4,7 @@
 
 mod cluster;
 mod enrolment;
+mod idle;
 
 use futures_util::future::join_all;
 use leaseward_raft::net::connection::Connection;
@@ -115,7 +116,7 @@ async fn every_request_is_allowed_only_to_its_callers() {
         samples::tls::all_requests().into_iter().filter(|request| !matches!(request, RpcRequest::Propose(_)));
     let (polls, others): (Vec<_>, Vec<_>) = requests.partition(|it| match it {
         RpcRequest::Poll(poll) => variant(&poll.get().unwrap()) == "TimerStops",
-        _ => ["View", "Questions", "Set", "Timers"].contains(&&*variant(it)),
+        _ => ["View", "Questions", "Set", "Timers", "Idle"].contains(&&*variant(it)),
     });
     let check = async |request: RpcRequest| {
         let name = match &request {
@@ -123,6 +124,7 @@ async fn every_request_is_allowed_only_to_its_callers() {
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "NodeHealth" => "NodeHealth".to_owned(),
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "EarlierVersion" => "Set".to_owned(),
             RpcRequest::Timers(query) => variant(query),
+            RpcRequest::Idle(poll) => variant(&poll.request()),
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()).starts_with("Key") => "Keys".to_owned(),
             _ => variant(&request),
         };

@@ -18,7 +18,7 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs until cancelled. Sends nothing while no teardown is stuck.
 pub(super) async fn follow(client: Client, machine: MachineName, supervisor: Supervisor) {
-    let mut negotiator = Negotiator::requiring_level(QUERIES);
+    let negotiator = Negotiator::requiring_level(QUERIES);
     loop {
         sleep(POLL_EVERY).await;
         for (server, token) in supervisor.stuck().await {

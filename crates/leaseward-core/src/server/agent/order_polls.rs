@@ -62,7 +62,7 @@ impl OrderPolls {
             let needed = self.views.borrow().revision;
             while may_have_changed && self.fetched < needed {
                 let turn = self.client.turn();
-                match self.client.poll_negotiated(&mut self.negotiator, poll.clone()).await {
+                match self.client.poll_negotiated(self.negotiator, poll.clone()).await {
                     Ok((revision, response)) if revision >= needed => {
                         (self.fetched, self.has_orders) = (revision, response != T::default());
                         return Some(response);

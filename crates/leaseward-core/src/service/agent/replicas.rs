@@ -44,7 +44,7 @@ const QUOTED_MAX: usize = 100;
 
 /// Keeps one task for each duty, until the session ends. Cancelling kills their commands.
 pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
-    let (mut status, mut negotiator) = (services.status.clone(), Negotiator::requiring_level(REPLICAS));
+    let (mut status, negotiator) = (services.status.clone(), Negotiator::requiring_level(REPLICAS));
     let (mut seen_revision, mut tasks) = (Revision(0), TaskSet::new());
     let mut duties: Vec<(ReplicaOrder, DropGuard)> = Vec::new();
     loop {
@@ -56,7 +56,7 @@ pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
         // Duties run inside servers, so a machine without any needs no poll.
         let has_servers = status.borrow().held.keys().any(|lease| lease.server().is_some());
         let poll = ReplicaPoll(services.machine.clone(), announced);
-        let view = if has_servers { services.polls.replica_view(&mut negotiator, poll).await } else { Ok(None) };
+        let view = if has_servers { services.polls.replica_view(negotiator, poll).await } else { Ok(None) };
         let orders;
         (seen_revision, orders) = match view {
             Ok(None) => (announced, Vec::new()),

@@ -118,5 +118,6 @@ fn is_deferrable(request: &RpcRequest) -> bool {
                 | RpcRequest::AwaitGrant(_)
                 | RpcRequest::Timers(TimerQuery::Needed(_) | TimerQuery::Orders(..))
                 | RpcRequest::Poll(_)
+                | RpcRequest::Idle(_)
         )
 }

@@ -23,7 +23,7 @@ fn boxed<'a>(
 
 impl PeerServer {
     /// Returns the consensus core, if this node may use it on behalf of the caller.
-    fn core_for(&self, from: &Hello) -> Result<&Core, (Code, String)> {
+    pub(super) fn core_for(&self, from: &Hello) -> Result<&Core, (Code, String)> {
         match (self.view.core(), self.health.quarantined()) {
             (Some(core), None) => Ok(core),
             // Peers may add a removed node again.
@@ -82,6 +82,8 @@ impl PeerServer {
             RpcRequest::Questions { machine } => {
                 Box::pin(async move { RpcResponse::Question(self.agent_queries.next(&machine).await) })
             }
+            // The listener has already waited for those that arrive on a connection.
+            RpcRequest::Idle(poll) => self.handle(from, poll.request()),
             other => boxed(async move { self.dispatch(from, other).await }),
         }
     }
@@ -165,6 +167,7 @@ impl PeerServer {
             | RpcRequest::Drained { .. }
             | RpcRequest::Timers(_)
             | RpcRequest::Poll(_)
+            | RpcRequest::Idle(_)
             | RpcRequest::Questions { .. } => unreachable!("`handle` serves these requests"),
             RpcRequest::ServiceOrder { machine, service } => {
                 let (_, order) = active()?.poll(ServicePoll(machine, service)).await?.into_released();

@@ -38,6 +38,7 @@ pub(super) fn permits(state: &State, principal: Option<&Principal>, request: &Rp
         // The query ID is random, and only the queried machine has seen it.
         RpcRequest::Answered { .. } => is_member,
         RpcRequest::Timers(query) => super::timers::permits(state, principal, query),
+        RpcRequest::Idle(poll) => permits(state, Some(principal), &poll.request()),
         // The handler refuses a poll that it cannot read, with the reason.
         RpcRequest::Poll(poll) => poll.get().ok().is_none_or(|poll| poll.rules().permits(state, principal)),
 
