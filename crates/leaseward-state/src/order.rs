@@ -6,10 +6,13 @@
 //! - Orders are level-triggered: the list is everything that the machine should run, so a lost or repeated order is
 //!   harmless.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use crate::feature::EARLY_PROBES;
 use crate::name::{MachineName, ServerName};
-use crate::server::{Cause, Connection, Placement, Server, ServerSpec, Wanted};
+use crate::server::{Cause, Connection, HookStep, Placement, Server, ServerSpec, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
 use crate::unit::query::timeouts::ordered_grace_ms;
@@ -47,7 +50,7 @@ pub enum Action {
     /// Its lease is over, or one of its services cannot be deactivated: kill it and prove it.
     Kill,
     /// The server's machine is suspected: prepare for failover, without touching the current owner's resources. The
-    /// token is that of the other machine's instance.
+    /// token is that of the other machine's instance. A companion is also prepared while its service moves here.
     Prepare {
         /// The spec with which the server would run.
         spec: Box<ServerSpec>,
@@ -55,7 +58,24 @@ pub enum Action {
 }
 
 impl State {
+    /// Returns the machine for which a stopped companion waits. Probing its addresses there takes about as long as the
+    /// service's commands, so the two overlap.
+    pub(crate) fn probing_machine(&self, name: &ServerName) -> Option<&MachineName> {
+        let server = self.server(name).filter(|_| self.feature_level() >= EARLY_PROBES)?;
+        let Placement::Unplaced { next: Some(next) } = &server.placement else { return None };
+        // With this cause the service has no other machine yet, and may stay down for long.
+        let is_moving = next.cause != Cause::Dependency && server.wanted == Wanted::Running;
+        let probes = !server.spec.addresses.is_empty() && !server.spec.hooks.contains_key(&HookStep::AddressAdd);
+        (is_moving && probes && self.companion_of(name).is_some()).then_some(&next.machine)
+    }
+
     fn preparation(&self, name: &ServerName, server: &Server, machine: &MachineName) -> Option<Order> {
+        if self.probing_machine(name) == Some(machine) {
+            // The `prepare` hook is only for failovers.
+            let spec = Box::new(ServerSpec { hooks: BTreeMap::new(), ..server.spec.clone() });
+            return Some(Order { server: name.clone(), token: server.last_token?, action: Action::Prepare { spec } });
+        }
+
         let target =
             server.failover_target().filter(|target| target.machine == *machine && server.wanted == Wanted::Running)?;
         let action = Action::Prepare { spec: Box::new(server.spec.clone()) };

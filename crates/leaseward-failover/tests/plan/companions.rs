@@ -7,6 +7,7 @@ use leaseward_failover::predict::predict_deaths;
 use leaseward_state::command::ServerReport;
 use leaseward_state::internal::ServerExtension;
 use leaseward_state::network::LinkFault::{NoCarrier, Recovering};
+use leaseward_state::order::Action;
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{ServerKind, ServerSpec, ServerStatus, Wanted};
 use leaseward_state::service::{Activation, MigrationPolicy, ServiceAction, ServiceReport, ServiceSpec};
@@ -138,6 +139,29 @@ fn group_stops_before_deactivate_and_starts_after_activate_even_if_paused() {
     fixture.world = fixture.world.reload();
     assert_eq!(fixture.run(0), "-proxy -ip off:a on:b +ip@m2 +proxy@m2");
     assert!(fixture.world.state.servers().all(|(_, server)| server.failures.is_empty()));
+}
+
+#[test]
+fn next_machine_probes_the_address_only_while_it_waits_for_the_service() {
+    let mut fixture = Fixture::new();
+    // Each change of the order must also change the revision that wakes the agent.
+    let probing = |fixture: &Fixture| {
+        let (state, target) = (&fixture.world.state, machine("m2"));
+        let probes = state.orders(&target).iter().any(|order| matches!(order.action, Action::Prepare { .. }));
+        (probes, state.machine(&target).expect("a machine").orders_revision)
+    };
+    fixture.move_to("b");
+    let held = probing(&fixture);
+    assert_eq!(fixture.world.converge(), "-ip");
+    let released = probing(&fixture);
+    assert!(!held.0 && released.0 && released.1 > held.1);
+
+    let mut stopped = Fixture { world: fixture.world.reload(), planner: ServicePlanner::default() };
+    stopped.world.apply(Command::SetWanted { server: server("ip"), wanted: Wanted::Stopped });
+    assert!(matches!(probing(&stopped), (false, revision) if revision > released.1));
+
+    assert_eq!(fixture.run(0), "off:a on:b +ip@m2");
+    assert!(!probing(&fixture).0);
 }
 
 #[test]

@@ -126,7 +126,7 @@ pub(crate) fn put_server(
     // The review compares the new spec with the stored one, so it comes first.
     rearrange::review_exemption(state, name, spec);
     state.servers.extensions.set(name, extension);
-    state.servers.all.insert(name.clone(), Arc::new(server));
+    write_record(state, name, Some(server));
     if let Some(machine) = machine {
         state.machines.orders_changed(&machine, state.revision());
     }
@@ -192,7 +192,7 @@ fn delete_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) 
     if let Some(instance) = state.servers.instances.remove(name) {
         state.machines.orders_changed(&instance.machine, state.revision());
     }
-    state.servers.all.remove(name);
+    write_record(state, name, None);
     state.servers.extensions.remove(name);
     state.servers.exemptions.remove(name);
     state.servers.tried.remove(name);
@@ -571,7 +571,19 @@ fn store_server(state: &mut State, name: &ServerName, mut server: Server) {
     {
         state.machines.orders_changed(&assignment.machine, state.revision());
     }
-    state.servers.all.insert(name.clone(), Arc::new(server));
+    write_record(state, name, Some(server));
+}
+
+/// Stores or deletes a server's record, and tells the machine that starts or stops probing its addresses.
+fn write_record(state: &mut State, name: &ServerName, server: Option<Server>) {
+    let before = state.probing_machine(name).cloned();
+    match server {
+        Some(server) => state.servers.all.insert(name.clone(), Arc::new(server)),
+        None => drop(state.servers.all.remove(name)),
+    }
+    for machine in before.into_iter().chain(state.probing_machine(name).cloned()) {
+        state.machines.orders_changed(&machine, state.revision());
+    }
 }
 
 pub(crate) fn require_server<'a>(state: &'a State, name: &ServerName) -> Result<&'a Server, Refusal> {

@@ -66,7 +66,7 @@ impl Server<'_> {
         }
     }
 
-    /// Prepares once for each instance on an unreachable machine, and cancels that when it is no longer ordered.
+    /// Prepares once for each instance that this machine may replace, and cancels that when it is no longer ordered.
     fn follow_preparation(&mut self, order: Option<&Order>) {
         let ordered = order.and_then(|order| match &order.action {
             Action::Prepare { spec } => Some((order.token, spec)),
@@ -75,7 +75,7 @@ impl Server<'_> {
         let before = std::mem::replace(&mut self.record.prepared, ordered.map(|(token, _)| token));
         match ordered {
             Some((token, spec)) if before != Some(token) => {
-                info!(server = %self.name, %token, "the server's machine is unreachable; preparing for failover");
+                info!(server = %self.name, %token, "preparing to take over the server");
                 self.effects.push(Effect::Spawn(Step::Prepare(self.name.clone(), token, spec.clone())));
             }
             None if before.is_some() => self.effects.push(Effect::Spawn(Step::EndPreparation(self.name.clone()))),

@@ -149,7 +149,7 @@ impl Server<'_> {
         let server = self.name.clone();
         match &failure {
             None => info!(%server, %token, "ready to take over the server"),
-            Some(what) => warn!(%server, %token, what, "failed to prepare for failover"),
+            Some(what) => warn!(%server, %token, what, "failed to prepare for taking over the server"),
         }
         self.effects.push(Effect::Report(Command::ReportPrepared { machine, server, token, lacking: failure }));
     }
