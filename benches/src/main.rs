@@ -19,7 +19,9 @@ mod restart;
 mod scale;
 mod singleton;
 mod soak;
+mod switchover;
 mod sync;
+mod template;
 mod timers;
 mod tls;
 
@@ -40,6 +42,7 @@ const ALL: &[(&str, Bench)] = &[
     ("singleton-hand-over", |runtime| runtime.block_on(singleton::hand_over())),
     ("timer-start", |runtime| runtime.block_on(timers::start_delay())),
     ("leader-kill", |runtime| runtime.block_on(outage::leader_kill())),
+    ("template-move", |runtime| runtime.block_on(template::follows_move())),
     ("publish-to-applied", |runtime| runtime.block_on(publish::publish_to_applied())),
 ];
 
@@ -53,8 +56,11 @@ const FAILOVER: &[(&str, Bench)] = &[
     ("keepalived", |runtime| failover::on_hosts(runtime, failover::keepalived())),
 ];
 
-/// Config sync against rsync, on hosts: a minute or two, and as root.
-const SYNC: &[(&str, Bench)] = &[("sync", |runtime| failover::on_hosts(runtime, sync::sync()))];
+/// With other programs, on hosts: a minute or two each, and as root.
+const PROGRAMS: &[(&str, Bench)] = &[
+    ("sync", |runtime| failover::on_hosts(runtime, sync::sync())),
+    ("switchover", |runtime| failover::on_hosts(runtime, switchover::switchover())),
+];
 
 /// Thousands of members, ten thousand sessions, on loopback: a minute each. Also the soak, whose duration is
 /// configurable.
@@ -76,11 +82,11 @@ fn main() -> ExitCode {
         "all" => ALL.iter().collect(),
         "failover" => FAILOVER.iter().collect(),
         name => {
-            ALL.iter().chain(FAILOVER).chain(SYNC).chain(LONG).filter(|(candidate, _)| *candidate == name).collect()
+            ALL.iter().chain(FAILOVER).chain(PROGRAMS).chain(LONG).filter(|(candidate, _)| *candidate == name).collect()
         }
     };
     if selected.is_empty() {
-        let names: Vec<_> = ALL.iter().chain(FAILOVER).chain(SYNC).chain(LONG).map(|(name, _)| *name).collect();
+        let names: Vec<_> = ALL.iter().chain(FAILOVER).chain(PROGRAMS).chain(LONG).map(|(name, _)| *name).collect();
         eprintln!("no such bench; there are: all failover {}", names.join(" "));
         return ExitCode::from(2);
     }

@@ -29,7 +29,7 @@ pub(crate) const SET: &str = "app";
 const TTL: Duration = Duration::from_secs(3);
 const ROUNDS: u64 = 4;
 
-/// How long the cost at rest is measured: the period of the longest poll.
+/// How long the cost at rest is measured: the period of the polls that read through the leader.
 const REST: Duration = Duration::from_secs(10);
 
 /// Members that join at the same time. A new member connects to every voter once.

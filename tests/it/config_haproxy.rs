@@ -1,15 +1,11 @@
-//! Backend lists that follow a server: the load balancer guide with a real HAProxy, and the delay after a move.
+//! Backend lists that follow a server: the load balancer guide with a real HAProxy, and the reload after a move.
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
 use leaseward_test_support::left_out;
-use leaseward_tests::short_times::assert_within;
-use leaseward_tests::{Lab, WAIT_MAX, eventually, free_port, is_root, is_slow_run};
-use reqwest::Method;
+use leaseward_tests::{Lab, eventually, free_port, is_root};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 
 use crate::config::{lab, replicated_lab};
 use crate::config_programs::page;
@@ -84,7 +80,6 @@ async fn guide_keeps_backends_current_through_a_move_and_a_failover() {
     assert_eq!(lab.works(&["config", "history", "lb", "-o", "field=.version"]).trim(), "1");
 }
 
-/// Also prints the times for `docs/benchmarks.md`.
 #[tokio::test]
 async fn every_move_is_reloaded_on_three_members() {
     let lab = replicated_lab(&[const { String::new() }; 3]).await;
@@ -93,22 +88,10 @@ async fn every_move_is_reloaded_on_three_members() {
     lab.works(&["config", "policy", "lb", "templates=true", reload]);
     let template = "{{ servers.web.machine }} {{ machines[servers.web.machine].address }}\n";
     lab.works(&["config", "put", "lb", "backend.tmpl", "--text", template]);
-    let mut times = Vec::new();
-    for to in ["m2", "m1"].into_iter().cycle().take(if is_slow_run() { 21 } else { 2 }) {
+    for to in ["m2", "m1"] {
+        lab.works(&["server", "move", "web", "--to", to]);
         let has_loaded =
             |member| fs::read_to_string(lab.set_dir(member, "lb.loaded")).is_ok_and(|it| it.starts_with(to));
-        let began = Instant::now();
-        let response = lab.call(Method::POST, &format!("/v1/servers/web/move?to={to}"), None).await;
-        while !(0..3).all(has_loaded) {
-            assert_within(&format!("the move to {to} ({response:?}) is reloaded"), began, WAIT_MAX);
-            sleep(Duration::from_millis(1)).await;
-        }
-        times.push(began.elapsed().as_millis());
-        let runs = async || lab.get_at(0, "/v1/servers/web").await.is_some_and(|server| server["phase"] == "running");
-        eventually("the server runs", runs).await;
-        // Changes in quick succession are coalesced.
-        sleep(Duration::from_millis(if is_slow_run() { 1500 } else { 0 })).await;
+        eventually(&format!("the move to {to} is reloaded"), async || (0..3).all(has_loaded)).await;
     }
-    times.sort();
-    println!("from the move request to the third reload: median {} ms of {times:?}", times[times.len() / 2]);
 }

@@ -12,4 +12,7 @@ pub mod writer;
 /// The path of `initdb` on the machines, where `/run/pgbin` links to [`crate::postgres::programs`].
 pub const INITDB: &str = "/run/pgbin/initdb";
 
-const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+/// Returns the checkout with the hooks, examples and guides. `LEASEWARD_SOURCE` names that of another commit.
+fn source() -> std::path::PathBuf {
+    std::env::var_os("LEASEWARD_SOURCE").unwrap_or_else(|| concat!(env!("CARGO_MANIFEST_DIR"), "/..").into()).into()
+}

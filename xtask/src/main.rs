@@ -38,7 +38,7 @@ const USAGE: &str = "cargo xtask TASK
   client-only  lint the client-only builds and check their dependencies
   deb          build the Debian package (docs/how-to/install.md)
   rpm          build the RPM package (docs/how-to/install.md)
-  bench NAME   build and run a benchmark (docs/benchmarks.md)
+  bench NAME   build and run benchmarks, also against an earlier commit (benches/README.md)
   sim          run simulations (tests/sim/README.md)
   chaos        inject faults into a real cluster (tests/chaos.md)
   fuzz         fuzz the decoders

@@ -1,4 +1,4 @@
-//! Builds the binary of an earlier commit, for upgrade tests.
+//! Builds the binary of an earlier commit, for upgrade tests and benchmarks.
 //!
 //! The build uses its own tree below `target/previous`, and its result is cached. It shares the dependencies that other
 //! commits have built with the same profile.
@@ -21,9 +21,14 @@ pub(crate) fn build(commit: &str) -> bool {
 
 /// Makes a debug build of a commit unless it is cached. Returns the binary's path, or an error message.
 pub(crate) fn binary(root: &Path, target: &Path, commit: &str) -> Result<PathBuf, String> {
+    binary_in("debug", root, target, commit)
+}
+
+/// As [`binary`], in the profile `debug` or `release`.
+pub(crate) fn binary_in(profile: &str, root: &Path, target: &Path, commit: &str) -> Result<PathBuf, String> {
     let hash = resolve(root, commit)?;
     let home = target.join("previous");
-    let built = home.join(format!("leaseward-debug-{hash}"));
+    let built = home.join(format!("leaseward-{profile}-{hash}"));
     if built.is_file() {
         return Ok(built);
     }
@@ -38,12 +43,13 @@ pub(crate) fn binary(root: &Path, target: &Path, commit: &str) -> Result<PathBuf
     cargo.env("CARGO_BUILD_BUILD_DIR", target).env("RUSTC_WORKSPACE_WRAPPER", "/usr/bin/env");
     clear_package_env(&mut cargo);
     cargo.args(["build", "--locked", "-p", "leaseward-cli", "--bin", "leaseward"]);
+    cargo.args((profile == "release").then_some("--release"));
     if !cargo.status().is_ok_and(|status| status.success()) {
         return Err(format!("{hash} could not be built"));
     }
     // Use a temporary name first, so that a binary under the final name is always complete.
     let partial = home.join("leaseward-half");
-    fs::copy(out.join("debug").join("leaseward"), &partial)
+    fs::copy(out.join(profile).join("leaseward"), &partial)
         .and_then(|_| fs::rename(&partial, &built))
         .map_err(|error| format!("keep {}: {error}", built.display()))?;
     Ok(built)

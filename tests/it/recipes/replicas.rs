@@ -3,43 +3,19 @@
 //! After each fault, every instance must have every acknowledged write. A probe on each machine also writes to the
 //! local instance, and no two probes may succeed at the same time. The outages are printed; they depend on the load.
 
-use std::time::Duration;
-
 use leaseward_tests::eventually;
 use leaseward_tests::recipes::INITDB;
-use leaseward_tests::recipes::check::{longest_outage, missing, two_primaries};
+use leaseward_tests::recipes::check::{longest_outage, two_primaries};
 use leaseward_tests::recipes::machines::{MACHINES, Machines};
 use leaseward_tests::recipes::replicas::{POSTGRESQL, REDIS, Recipe, Replicas};
 use leaseward_tests::recipes::writer::Writer;
 use tokio::time::Instant;
 
-/// Short, so that it adds little to the printed outages.
-const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
-
-async fn until_writable(replicas: &Replicas) {
-    let target_count = replicas.client.writes().len() + 10;
-    eventually("writes are acknowledged", async || replicas.client.writes().len() >= target_count).await;
-}
-
-/// Waits until all instances replicate and have every acknowledged write.
-async fn until_replicated(replicas: &Replicas) {
-    until_writable(replicas).await;
-    let writes = replicas.client.writes();
-    for machine in MACHINES {
-        eventually(&format!("{machine} has every acknowledged write"), async || {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            replicas.stored(machine).is_some_and(|stored| missing(&writes, &stored).is_empty())
-        })
-        .await;
-    }
-    eventually("both replicas follow", async || replicas.followers() == 2).await;
-}
-
 /// Runs `fault` with the machines' roles, and checks the invariants once the cluster has recovered.
 async fn survive(replicas: &Replicas, description: &str, fault: impl AsyncFnOnce([&'static str; 3])) {
     let began = Instant::now();
     fault(replicas.roles().expect("a machine has the address")).await;
-    until_replicated(replicas).await;
+    replicas.until_replicated().await;
 
     let probes = replicas.probes.each_ref().map(Writer::writes);
     assert!(probes.iter().any(|writes| !writes.is_empty()), "no probe has written");
@@ -56,13 +32,13 @@ async fn survive_maintenance(replicas: &Replicas) {
     let Replicas { site, recipe: Recipe { name, change: [edit, is_changed], .. }, .. } = replicas;
     survive(replicas, "planned move", async |[_, target, _]| {
         site.works(&format!("leaseward service move {name}-primary --to {name}.{target} --yes"));
-        until_writable(replicas).await;
+        replicas.until_writable().await;
         assert_eq!(replicas.primary(), Some(target));
     })
     .await;
     survive(replicas, "drain", async |[old, ..]| {
         site.works(&format!("leaseward machine drain {old} -m test --yes"));
-        until_writable(replicas).await;
+        replicas.until_writable().await;
         assert!(replicas.stored(old).is_none(), "the drained instance still runs");
         site.works(&format!("leaseward machine resume {old}"));
     })
@@ -87,10 +63,10 @@ async fn survive_failures(replicas: &Replicas) {
     survive(replicas, "power loss", async |[old, stale, current]| {
         let rule = format!("type filter hook input priority 0; iif eth0 tcp sport {port} drop;");
         site.on(stale, &format!("nft 'table ip lag {{ chain input {{ {rule} }}; }}'"));
-        until_writable(replicas).await;
+        replicas.until_writable().await;
         site.power_off(old);
         site.on(stale, "nft delete table ip lag");
-        until_writable(replicas).await;
+        replicas.until_writable().await;
         site.power_on(old);
         assert_eq!(replicas.primary(), Some(current));
     })
@@ -99,7 +75,7 @@ async fn survive_failures(replicas: &Replicas) {
     survive(replicas, "partition", async |[old, ..]| {
         let rule = "type filter hook input priority 0; iif eth0 ip saddr 10.0.0.11-10.0.0.13 drop;";
         site.on(old, &format!("nft 'table ip cut {{ chain input {{ {rule} }}; }}'"));
-        until_writable(replicas).await;
+        replicas.until_writable().await;
         site.on(old, "nft delete table ip cut");
     })
     .await;
@@ -123,15 +99,10 @@ impl Drop for PrintStateOnDrop<'_> {
 }
 
 async fn keeps_acknowledged_writes(recipe: Recipe) {
-    let Some(site) = Machines::start(&[recipe.program, "nft"], leaseward::limits::TTL).await else { return };
-    for machine in MACHINES {
-        // Puts the data on a real disk.
-        site.on(machine, "mount --bind $(mktemp -dp .) /srv; chmod 755 /srv");
-    }
-    let replicas = Replicas::new(site, recipe, WRITE_TIMEOUT);
+    let Some(replicas) = Replicas::on_disk(recipe).await else { return };
     let _epilogue = PrintStateOnDrop(&replicas);
     replicas.install().unwrap_or_else(|error| panic!("{error}"));
-    until_replicated(&replicas).await;
+    replicas.until_replicated().await;
     survive_maintenance(&replicas).await;
     survive_failures(&replicas).await;
 }

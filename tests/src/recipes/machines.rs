@@ -106,7 +106,7 @@ impl Machines {
         let mut shell = self.network.command(host, Path::new("sh"));
         shell.args(["-ec", &format!("cd; {script}")]).env_clear().env("HOME", self.dir.path());
         shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", binary().with_file_name("").display()));
-        shell.env("CONFIG", Path::new(super::REPOSITORY).join("config"));
+        shell.env("CONFIG", super::source().join("config"));
         shell.env("TEST_PGBIN", postgres::programs().unwrap_or_default());
         shell.env("TEST_REDIS_BIN", std::env::var_os("TEST_REDIS_BIN").unwrap_or_default());
         // Files, because a daemon would keep a pipe open.

@@ -5,14 +5,18 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
 
+use super::check::missing;
 use super::machines::{ADDRESSES, MACHINES, Machines};
 use super::writer::{LOCAL, REDIS_PORT, Writer};
-use super::{INITDB, REPOSITORY};
+use super::{INITDB, source};
+use crate::eventually;
+
+/// Short, so that it adds little to a measured outage.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A guide, and the scripts that differ between the programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,12 +88,21 @@ impl Replicas {
         Self { recipe, client, probes, site }
     }
 
+    /// Returns a new cluster with the data directories on a real disk, or `None` without root or the programs.
+    pub async fn on_disk(recipe: Recipe) -> Option<Self> {
+        let site = Machines::start(&[recipe.program, "nft"], leaseward::limits::TTL).await?;
+        for machine in MACHINES {
+            site.run(machine, "mount --bind $(mktemp -dp .) /srv; chmod 755 /srv").expect("mounted");
+        }
+        Some(Self::new(site, recipe, WRITE_TIMEOUT))
+    }
+
     /// Follows the guide.
     ///
     /// # Errors
     /// The step that failed, with its output.
     pub fn install(&self) -> Result<(), String> {
-        let guide = Path::new(REPOSITORY).join("docs/how-to").join(self.recipe.guide);
+        let guide = source().join("docs/how-to").join(self.recipe.guide);
         let guide = fs::read_to_string(&guide).map_err(|error| format!("{}: {error}", guide.display()))?;
         let blocks: Vec<_> = guide.split("```sh\n").filter_map(|rest| rest.split("```").next()).collect();
 
@@ -100,6 +113,26 @@ impl Replicas {
         }
         self.site.run("client", blocks[2])?;
         self.site.run(self.primary().ok_or("no machine has the address")?, self.recipe.create).map(drop)
+    }
+
+    /// Waits until the client has had some more writes acknowledged.
+    pub async fn until_writable(&self) {
+        let target_count = self.client.writes().len() + 10;
+        eventually("writes are acknowledged", async || self.client.writes().len() >= target_count).await;
+    }
+
+    /// Waits until all instances replicate and have every acknowledged write.
+    pub async fn until_replicated(&self) {
+        self.until_writable().await;
+        let writes = self.client.writes();
+        for machine in MACHINES {
+            eventually(&format!("{machine} has every acknowledged write"), async || {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                self.stored(machine).is_some_and(|stored| missing(&writes, &stored).is_empty())
+            })
+            .await;
+        }
+        eventually("both replicas follow", async || self.followers() == 2).await;
     }
 
     /// Returns the machine that has the primary's address.
