@@ -13,6 +13,7 @@ use std::time::Duration;
 use leaseward_raft::NodeId;
 use leaseward_raft::codec::{self, ENVELOPE_BYTES, Kind};
 use leaseward_raft::net::frame::{self, HELLO};
+use leaseward_raft::net::internal::IdlePoll;
 use leaseward_raft::net::wire::{Hello, MachineView, Purpose, RpcRequest, RpcResponse};
 use leaseward_state::MachineName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -393,7 +394,7 @@ impl Direction<'_> {
 
     /// Records which machine's orders a request polls.
     fn inspect_request(&self, frame: &[u8]) -> Option<Vec<u8>> {
-        if let Ok((id, RpcRequest::View { machine, .. })) =
+        if let Ok((id, RpcRequest::View { machine, .. } | RpcRequest::Idle(IdlePoll::View(machine, _)))) =
             codec::decode::<(u64, RpcRequest)>("message", &frame[ENVELOPE_BYTES..])
         {
             self.polled_machines().insert(id, machine);
