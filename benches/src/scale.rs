@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use leaseward::client::Client;
 use leaseward::types::{Renewal, Renewed};
 use leaseward_state::command::Acquire;
-use leaseward_state::limits::SESSIONS_MAX;
+use leaseward_state::internal::Pool;
 use leaseward_state::{Command, LeaseName, Reply, Revision, SessionId};
 use leaseward_tests::{Lab, WAIT_MAX, eventually};
 use serde_json::{Value, json};
@@ -26,8 +26,8 @@ const SIZES: [usize; 3] = [1_000, 10_000, 100_000];
 const ROUNDS: usize = 20;
 const ACQUIRES_PER_ROUND: usize = 25;
 
-/// Sessions of the held leases. The rest of the limit is for the measured acquires.
-const SESSIONS: usize = SESSIONS_MAX - 100;
+/// The sessions that the held leases leave for the measured acquires.
+const SESSIONS_LEFT: usize = 100;
 
 /// Concurrent writes while the state is filled.
 const IN_FLIGHT: usize = 250;
@@ -50,7 +50,7 @@ async fn acquire_by_size() -> Vec<Value> {
     let client = leader_client(&lab).await;
     let (mut held, mut rows) = (0, Vec::<Value>::new());
     for size in SIZES {
-        held += fill(&client, size.min(SESSIONS) - held, TTL, Duration::ZERO).await.len();
+        held += fill(&client, size.min(Pool::Sessions.limit() - SESSIONS_LEFT) - held, TTL, Duration::ZERO).await.len();
         if held < size {
             let shared = open(&client, TTL.as_millis() as u64).await;
             for _ in held..size {

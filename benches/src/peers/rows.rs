@@ -30,8 +30,8 @@ pub(super) const KEY_ROWS: &[&str] =
 /// The row that needs the etcd API and an empty store.
 pub(super) const SCALE_ROWS: &[&str] = &["put-scale"];
 
-/// Leases that a client acquires before all are released. The total must stay below Leaseward's session limit.
-const HELD_MAX: usize = 1_500;
+/// Leases that a client acquires before all are released. The total must stay below the sessions that clients may have.
+const HELD_MAX: usize = 1_200;
 
 /// The interval between attempts to write after the leader is killed.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
