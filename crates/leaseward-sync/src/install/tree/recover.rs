@@ -215,7 +215,7 @@ impl Applier {
     }
 
     /// Renames the older retained tree for deletion, so that a partly deleted tree never counts as the previous one.
-    /// Whoever deletes it first looks for processes that use it, which takes too long to be part of a switch.
+    /// The cleanup looks for processes that use the tree before it deletes it. That search is too slow for a switch.
     pub(super) fn rename_previous_for_deletion(&mut self) -> Result<()> {
         self.save_edits_of_previous()?;
         self.clear(&self.names.trash.clone())?;
