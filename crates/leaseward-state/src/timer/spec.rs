@@ -11,7 +11,7 @@ use crate::refusal::Refusal;
 use crate::server::FenceLevel;
 
 /// When a timer is due.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Schedule {
     /// At the times that match a cron expression.
     Cron {
@@ -45,7 +45,7 @@ impl Schedule {
 }
 
 /// What happens to runs that could not start on time: during an outage, without a worker, or behind a long run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Misfire {
     /// Skip a run that is late by more than a minute, or by more than half the time to the next run.
     Skip,

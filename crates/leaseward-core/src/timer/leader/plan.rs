@@ -1,6 +1,6 @@
 //! Decides which timer runs to start or skip, and on which workers. The time is passed in.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, hash_map};
 
 use leaseward_state::internal::ScheduleChange;
 use leaseward_state::limits::{TIMER_CATCH_UP_MAX, TIMER_RUNS_PER_AGENT_MAX};
@@ -40,6 +40,39 @@ struct Round<'a> {
     monotonic_ms: u64,
     wake: UnixMillis,
     assigned: BTreeMap<SessionId, usize>,
+    /// Timers that are due together mostly share a schedule, and evaluating a cron expression is most of a step's cost.
+    evaluated: HashMap<Overdue<'a>, Advance>,
+}
+
+/// Everything that decides how a timer advances once it is due.
+#[derive(PartialEq, Eq, Hash)]
+struct Overdue<'a> {
+    schedule: &'a Schedule,
+    misfire: Misfire,
+    first: UnixMillis,
+    now: UnixMillis,
+}
+
+/// The due time to start, those to skip before it, and the one after it.
+#[derive(Clone, Copy)]
+struct Advance {
+    due: Option<UnixMillis>,
+    skipped: Option<Skipped>,
+    next: UnixMillis,
+}
+
+impl Overdue<'_> {
+    fn advance(&self, calendar: &Calendar) -> Option<Advance> {
+        let &Self { misfire, first, now, .. } = self;
+        let due = choose(calendar, misfire, first, now);
+        let next = calendar.after(due.unwrap_or(now)).next()?;
+        let skipped = (due != Some(first)).then(|| {
+            let last = calendar.until(due.map_or(now, |due| UnixMillis(due.0 - 1))).next();
+            let last = last.map_or(first, |last| last.max(first));
+            Skipped { first, last, count: calendar.count(first, last) }
+        });
+        Some(Advance { due, skipped, next })
+    }
 }
 
 impl Planner {
@@ -51,7 +84,8 @@ impl Planner {
         });
         self.early_at.retain(|(name, next), _| state.timer(name).is_some_and(|timer| timer.next == Some(*next)));
 
-        let mut round = Round { state, now, monotonic_ms, wake: UnixMillis(u64::MAX), assigned: BTreeMap::new() };
+        let (assigned, evaluated) = Default::default();
+        let mut round = Round { state, now, monotonic_ms, wake: UnixMillis(u64::MAX), assigned, evaluated };
         let mut needs_step = |name: &TimerName, timer: &Timer| match planned(timer, now) {
             _ if state.schedule_change(name).is_some() => true,
             None if !timer.paused => true,
@@ -70,7 +104,7 @@ impl Planner {
         (steps.take(STEPS_MAX).collect(), round.wake)
     }
 
-    fn step(&mut self, round: &mut Round<'_>, name: &TimerName, timer: &Timer) -> Option<Step> {
+    fn step<'a>(&mut self, round: &mut Round<'a>, name: &TimerName, timer: &'a Timer) -> Option<Step> {
         let mut step = Step { timer: name.clone(), seen: timer.modified, next: None, skipped: None, start: None };
         if let Some(change) = round.state.schedule_change(name) {
             return self.follow_change(step, timer, change, round.now);
@@ -93,17 +127,18 @@ impl Planner {
                 first.map(Occurrence::Scheduled)
             }
             (None, None) => {
-                let first = first?;
-                let calendar = self.calendar(name, timer)?;
                 // The random delay does not make a run late.
                 let now = UnixMillis(round.now.0.saturating_sub(round.state.timer_delay_ms(name, timer)));
-                let due = choose(&calendar, timer.spec.misfire, first, now);
-                step.next = Some(calendar.after(due.unwrap_or(now)).next()?);
-                step.skipped = (due != Some(first)).then(|| {
-                    let last = calendar.until(due.map_or(now, |due| UnixMillis(due.0 - 1))).next();
-                    let last = last.map_or(first, |last| last.max(first));
-                    Skipped { first, last, count: calendar.count(first, last) }
-                });
+                let overdue =
+                    Overdue { schedule: &timer.spec.schedule, misfire: timer.spec.misfire, first: first?, now };
+                let Advance { due, skipped, next } = match round.evaluated.entry(overdue) {
+                    hash_map::Entry::Occupied(known) => *known.get(),
+                    hash_map::Entry::Vacant(new) => {
+                        let advance = new.key().advance(&self.calendar(name, timer)?)?;
+                        *new.insert(advance)
+                    }
+                };
+                (step.next, step.skipped) = (Some(next), skipped);
                 due.map(Occurrence::Scheduled)
             }
         };

@@ -179,6 +179,26 @@ fn long_outage_follows_the_misfire_policy_and_records_the_skips() {
 }
 
 #[test]
+fn timers_that_are_due_together_each_follow_their_own_settings() {
+    let mut world = World::new(|_| {});
+    let hourly = world.state.timer(&name()).unwrap().spec.as_ref().clone();
+    let others =
+        [("same", HOUR, Misfire::RunOnce), ("all", HOUR, Misfire::RunAll), ("slower", 2 * HOUR, Misfire::RunOnce)];
+    for (other, interval, misfire) in others {
+        let mut spec = hourly.clone();
+        (spec.schedule, spec.misfire) = (Schedule::Every(interval), misfire);
+        world.apply(TimerCommand::Put(other.parse().unwrap(), spec.into(), None));
+    }
+    world.settle(0);
+
+    let (mut steps, _) = world.planner.plan(&world.state, UnixMillis(5 * HOUR), 5 * HOUR);
+    steps.sort_by_key(|step| step.timer.clone());
+    let next_hours: Vec<_> = steps.iter().map(|step| (step.timer.as_str(), step.next.unwrap().0 / HOUR)).collect();
+    assert_eq!(next_hours, [("all", 2), ("job", 6), ("same", 6), ("slower", 6)]);
+    assert_eq!(steps[3].start.unwrap().occurrence, Occurrence::Scheduled(UnixMillis(4 * HOUR)));
+}
+
+#[test]
 fn two_leaders_plans_for_one_due_time_start_one_run() {
     let mut world = World::new(|_| ());
     let old = world.plan(HOUR);
