@@ -50,7 +50,11 @@ impl Run {
     fn on_own_runtimes(&self) -> std::io::Result<()> {
         let consensus =
             Builder::new_multi_thread().worker_threads(1).thread_name("leaseward-raft").enable_all().build()?;
-        let general = Builder::new_multi_thread().thread_name("leaseward-voter").enable_all().build()?;
+        let mut general = Builder::new_multi_thread();
+        if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+            general.worker_threads(general_threads(std::thread::available_parallelism().map_or(1, usize::from)));
+        }
+        let general = general.thread_name("leaseward-voter").enable_all().build()?;
         general.block_on(async {
             match self.shared.stop.run_until_cancelled(self.open(consensus.handle().clone())).await {
                 Some(Ok(voter)) => self.serve(&voter).await,
@@ -156,6 +160,12 @@ impl Run {
     }
 }
 
+/// Returns the size of the general runtime. A port runs its clients' requests on half of the threads. With one thread for
+/// each of two or three processors, a busy port would wait for that one thread while a processor is idle.
+fn general_threads(processors: usize) -> usize {
+    if processors == 1 { 1 } else { processors.max(4) }
+}
+
 async fn warn_of_open_access(replica: Replica) {
     // Only a current state shows the age of the cluster, and whether it has tokens.
     while replica.read().await.is_err() {
@@ -163,5 +173,15 @@ async fn warn_of_open_access(replica: Replica) {
     }
     if let Some(warning) = leaseward_http::open_access_warning(&replica) {
         warn!("{warning}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_can_use_two_processors() {
+        assert_eq!([1, 2, 3, 4, 16].map(general_threads), [1, 4, 4, 4, 16]);
     }
 }
