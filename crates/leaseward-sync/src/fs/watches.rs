@@ -3,12 +3,11 @@
 //! Invariant: a process that also watches the live tree does not count, because it has followed the switch.
 
 use std::collections::HashSet;
-use std::ffi::CStr;
 use std::fs;
 use std::os::unix::fs::DirEntryExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::readlinkat_raw;
+use rustix::fs::{FileType, readlinkat_raw};
 
 use super::binds;
 use super::location::identity;
@@ -61,8 +60,9 @@ fn walk(dir: &Path, depth_left: usize, visit: &mut impl FnMut(u64, &dyn Fn() -> 
 }
 
 fn watchers(device: u64) -> Vec<Watcher> {
+    let own = std::process::id();
     let watcher = |entry: fs::DirEntry| {
-        let process = entry.file_name().to_str()?.parse().ok().filter(|process| *process != std::process::id())?;
+        let process = entry.file_name().to_str()?.parse().ok().filter(|process| *process != own)?;
         let mut inodes = HashSet::new();
         for descriptor in inotify_descriptors(&entry.path())? {
             let info = fs::read_to_string(entry.path().join("fdinfo").join(descriptor));
@@ -76,14 +76,16 @@ fn watchers(device: u64) -> Vec<Watcher> {
 /// Each version visits every descriptor of the machine, so the links are read without a path lookup or an allocation.
 fn inotify_descriptors(process: &Path) -> Option<Vec<String>> {
     const INOTIFY: &[u8] = b"anon_inode:inotify";
-    let dir = fs::File::open(process.join("fd")).ok()?;
-    let is_inotify = |name: &CStr| {
-        let mut target = [0; INOTIFY.len() + 1];
-        readlinkat_raw(&dir, name, &mut target[..]).is_ok_and(|length| target[..length] == *INOTIFY)
-    };
-    let entries = rustix::fs::Dir::read_from(&dir).ok()?.flatten().take(WATCHER_DESCRIPTORS_MAX);
-    let found = entries.filter(|entry| is_inotify(entry.file_name()));
-    Some(found.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
+    let mut dir = rustix::fs::Dir::new(fs::File::open(process.join("fd")).ok()?).ok()?;
+    let mut found = Vec::new();
+    for _ in 0..WATCHER_DESCRIPTORS_MAX {
+        let Some(Ok(entry)) = dir.read() else { break };
+        let (name, mut target) = (entry.file_name(), [0; INOTIFY.len() + 1]);
+        let is_inotify = entry.file_type() == FileType::Symlink
+            && readlinkat_raw(dir.fd().ok()?, name, &mut target[..]).is_ok_and(|length| target[..length] == *INOTIFY);
+        found.extend(is_inotify.then(|| name.to_string_lossy().into_owned()));
+    }
+    Some(found)
 }
 
 /// Reads a line of `fdinfo`, such as `inotify wd:1 ino:2a sdev:800001 mask:100`.
