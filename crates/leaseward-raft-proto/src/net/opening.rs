@@ -62,8 +62,11 @@ impl Opening {
     /// Returns whether the attempt is still running, or its connection is open.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        let is_running = self.outcome.has_changed().is_ok() && self.outcome.borrow().is_none();
-        is_running || self.connection().is_some()
+        let has_task = self.outcome.has_changed().is_ok();
+        match &*self.outcome.borrow() {
+            None => has_task,
+            Some((result, _)) => result.as_ref().is_ok_and(|connection| !connection.is_closed()),
+        }
     }
 
     /// Waits for the result, but not for long unless the host has responded. Cancel safe.

@@ -297,7 +297,8 @@ impl Forwarder {
                 Some((id, info)) if may_forward => {
                     let needs = request.command.feature_level();
                     if self.may_forward_level(needs).await {
-                        self.propose_at(id, &info, request.clone()).await
+                        // Boxed, so that the leader's proposals do not carry its size.
+                        Box::pin(self.propose_at(id, &info, request.clone())).await
                     } else {
                         let reason =
                             format!("this command needs feature level {needs}, but the cluster is at a lower level");
@@ -442,7 +443,7 @@ impl Forwarder {
     /// Completes once no leader has contacted this node for longer than an election takes. A committed entry may then
     /// never arrive. Cancel safe.
     async fn leader_lost(&self) {
-        let leads = || self.view.leader().is_some_and(|(id, _)| id == self.node.id());
+        let leads = || self.view.leader_id() == Some(self.node.id());
         while leads() || self.view.leader_contact().ago().is_none_or(|ago| ago < REMOVED_AFTER + self.allowance(1)) {
             sleep(self.node.settings().timing.heartbeat).await;
         }
@@ -465,8 +466,8 @@ impl Forwarder {
         let attempt = async {
             let mut waited = false;
             loop {
-                match self.view.leader() {
-                    Some((id, _)) if id == self.node.id() => {
+                match self.view.leader_id() {
+                    Some(id) if id == self.node.id() => {
                         // A new leader first applies the entries of earlier terms.
                         let mut leadership = core.leadership.clone();
                         let ready = async { leadership.wait_for(Option::is_some).await.is_ok() };
@@ -478,15 +479,20 @@ impl Forwarder {
                             () = self.view.leader_changed(core, Some(id)) => {}
                         }
                     }
-                    Some((id, info)) if may_forward => {
+                    Some(_) if may_forward => {
+                        let Some((id, info)) = self.view.leader().filter(|(id, _)| *id != self.node.id()) else {
+                            continue;
+                        };
                         let rpc = RpcRequest::Renew(renewals.clone());
+                        // Boxed, so that the leader's renewals do not carry its size.
+                        let call = Box::pin(self.node.call(id, &info.peer_address, &rpc, time_limit));
                         let is_cut_off = async {
                             self.view.leader_contact().until_unreachable(id).await;
                             sleep(ELECTION_WAIT).await;
                         };
                         tokio::select! {
                             biased;
-                            response = self.node.call(id, &info.peer_address, &rpc, time_limit) => {
+                            response = call => {
                                 return match response {
                                     Ok(RpcResponse::Renewed(renewed)) => renewed,
                                     Ok(_) | Err(_) => None,
@@ -579,7 +585,7 @@ impl Forwarder {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LAST);
         loop {
             self.check_not_quarantined()?;
-            let tried = self.view.leader().map(|(id, _)| id);
+            let tried = self.view.leader_id();
             if let Ok(Some(read_index)) = timeout_at(deadline + allowance, self.read_point(true)).await {
                 let mut published = self.view.published();
                 let reached = published.wait_for(|published| {

@@ -193,10 +193,19 @@ impl NodeView {
 
     /// Returns the newest known leader, even while a stalled disk keeps the core from noticing it.
     pub(crate) fn leader(&self) -> Option<(NodeId, NodeInfo)> {
+        self.with_leader(|id, info| (id, info.clone()))
+    }
+
+    /// As [`Self::leader`], without copying its addresses.
+    pub(crate) fn leader_id(&self) -> Option<NodeId> {
+        self.with_leader(|id, _| id)
+    }
+
+    fn with_leader<T>(&self, select: impl FnOnce(NodeId, &NodeInfo) -> T) -> Option<T> {
         let metrics = self.core()?.log.metrics();
         let metrics = metrics.borrow();
         let id = self.leader_contact().successor(metrics.current_term).or(metrics.current_leader)?;
-        Some((id, metrics.membership_config.membership().get_node(&id)?.clone()))
+        Some(select(id, metrics.membership_config.membership().get_node(&id)?))
     }
 
     /// Waits until the known leader differs from `id`. Cancel safe.
@@ -208,7 +217,7 @@ impl NodeView {
             tokio::pin!(next);
             // Subscribe before the check, so that no change is missed.
             next.as_mut().enable();
-            if self.leader().map(|(leader, _)| leader) != id {
+            if self.leader_id() != id {
                 return;
             }
             tokio::select! {
@@ -220,7 +229,7 @@ impl NodeView {
 
     /// If this node was just elected, waits until it has applied the entries of earlier terms.
     pub(crate) async fn await_leadership(&self) {
-        if self.leader().is_some_and(|(id, _)| id == self.node.id())
+        if self.leader_id() == Some(self.node.id())
             && let Some(core) = self.core()
         {
             let mut leadership = core.leadership.clone();
