@@ -71,7 +71,12 @@ async fn compare(systems: &[&'static str], rows: &[&'static str], trials: u32) -
     for _ in 0..rounds {
         let mut systems = json!({});
         for name in &names {
-            let figures = measure_system(name, &workload).await;
+            let mut figures = measure_system(name, &workload).await;
+            // ZooKeeper sometimes stops responding under this load. That says nothing about Leaseward.
+            if let Some(error) = figures.as_ref().err().filter(|_| PEERS.contains(name)) {
+                eprintln!("{name}: {error}; measuring it again");
+                figures = measure_system(name, &workload).await;
+            }
             failed |= figures.is_err();
             systems[*name] = figures.unwrap_or_else(|error| json!({ "error": error.to_string() }));
         }

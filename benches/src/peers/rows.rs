@@ -158,7 +158,7 @@ async fn check_exclusion<H: Holder>(address: SocketAddr) -> Result<()> {
 async fn acquires<H: Holder>(address: SocketAddr, mut meter: Meter, clients: usize, span: Duration) -> Result<Value> {
     let (mut took, mut elapsed) = (Vec::new(), Duration::ZERO);
     while elapsed < span {
-        let holders = try_join_all((0..clients).map(|_| H::connect(address))).await?;
+        let holders = within("connecting", WAIT_MAX, try_join_all((0..clients).map(|_| H::connect(address)))).await?;
         meter.start()?;
         let began = Instant::now();
         let tasks = holders.into_iter().map(|mut holder| async move {
@@ -168,16 +168,22 @@ async fn acquires<H: Holder>(address: SocketAddr, mut meter: Meter, clients: usi
             }
             Ok((holder, took))
         });
-        let (holders, samples): (Vec<_>, Vec<_>) = in_parallel(tasks).await?.into_iter().unzip();
+        let acquired = within("acquiring", span + WAIT_MAX, in_parallel(tasks)).await?;
+        let (holders, samples): (Vec<_>, Vec<_>) = acquired.into_iter().unzip();
         elapsed += began.elapsed();
         meter.stop()?;
         took.extend(samples.concat());
-        in_parallel(holders.into_iter().map(H::close)).await?;
+        within("releasing", WAIT_MAX, in_parallel(holders.into_iter().map(H::close))).await?;
     }
     let usage = meter.per_operation(took.len());
     let mut figures = throughput(took, elapsed);
     figures["per_acquire"] = usage;
     Ok(figures)
+}
+
+/// Names the phase in which a system stops responding, long before the limit of the whole run.
+async fn within<T>(phase: &str, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(limit, work).await.unwrap_or_else(|_| Err(format!("timed out after {limit:?} while {phase}").into()))
 }
 
 async fn renewals<C: Client>(address: SocketAddr, span: Duration) -> Result<Value> {
