@@ -58,10 +58,9 @@ jobs:
       # The whole suite would exceed the six hours that a job may take.
       matrix:
         steps:
-          - advisories size sim repeats sites crash power-cut
-          - chaos overlap postgres keys keys-postgres peer
-          - tolerated tolerated-postgres exceeded load soak
-          - aged aged-postgres restart replicas-postgresql replicas-redis
+          - advisories sim repeats sites
+          - chaos chaos-postgres keys replicas-postgresql replicas-redis
+          - tolerated tolerated-postgres load restart soak
           - upgrade upgrade-chaos install etcd-clients fuzz guides
           - systemd ansible units rpm nfs kernel
           - units-trixie

@@ -247,7 +247,7 @@ mod timed {
             assert_eq!((report.failure, report.by_kind.len()), (None, 2));
         }
 
-        /// The faults that test the agent's independence of its voter. `.ci/slow aged` has every kind, and more data.
+        /// The faults that test the agent's independence of its voter. `.ci/slow tolerated` has every kind, and more data.
         async fn aged_cluster_keeps_its_servers(with_database: bool) {
             let kinds = vec![Kind::DiskFull, Kind::PlannedRestart, Kind::LogStall, Kind::DnsOutage];
             let mut out = OutputDir::new();
