@@ -7,7 +7,7 @@ use std::process::Command;
 
 const FAKE: &str = r#"#!/bin/sh
 case "$0 $*" in
-    *--for\ 10m\ --overlap\ 2) echo 'anomalies: exclusive 1'; exit 1 ;;
+    *--for\ 10m*postgres) echo 'anomalies: exclusive 1'; exit 1 ;;
     *--for\ 10m*) echo 'left out: upgrade needs --previous BINARY' ;;
     *--exceed*) echo '"failure":"the server on h1 stopped"'; exit 1 ;;
     *'xtask sim'*) echo "$*" ;;
@@ -15,7 +15,7 @@ case "$0 $*" in
     *'--profile slow') echo "left out: it needs the binary of 6acb461"; echo "left out: a: it needs crm_simulate" ;;
     *'xtask upgrade') echo "left out: it needs the binary of 6acb461" ;;
     tests/vm/nfs*) echo 'left out: the guest needs root' ;;
-    *crash::*) echo 'test crash::no_acknowledged_write_is_lost ... left out: needs root' ;;
+    *timed::sites::) echo 'test timed::sites::link_breaks ... left out: needs root' ;;
 esac
 "#;
 
@@ -69,20 +69,20 @@ fn only_a_step_that_ran_in_full_passes() {
     let expected = [
         "INCOMPLETE advisories",
         "left out: cannot fetch the database of advisories",
-        "FAILED overlap",
+        "INCOMPLETE sites",
+        "left out: needs root",
+        "FAILED chaos-postgres",
         "INCOMPLETE upgrade",
         "left out: it needs the binary of 6acb461",
         "INCOMPLETE nfs",
         "left out: the guest needs root",
-        "INCOMPLETE crash",
-        "left out: needs root",
     ];
     assert_eq!(summary, expected);
     assert!(fs::read_to_string(dir.join("target/slow/sim.log")).unwrap().contains("--from 700000"));
 
     assert_eq!(slow(&dir, &["chaos", "repeats"]).0, 0, "other steps cover what these skip");
     assert_eq!(slow(&dir, &["nfs", "chaos"]).0, 3);
-    assert_eq!(slow(&dir, &["nfs", "overlap"]).0, 1);
+    assert_eq!(slow(&dir, &["nfs", "chaos-postgres"]).0, 1);
     assert_eq!(slow(&dir, &["chaos", "caos"]), (2, Vec::new()));
     fs::remove_dir_all(&dir).ok();
 }
