@@ -18,12 +18,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_state::internal::{failure_budget, server_grace_ms};
-use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Server};
+use leaseward_state::internal::{failure_budget, server_grace_ms, unit_of};
+use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Server, ServerKind};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
 
 use crate::limits::{LOST_TOGETHER_MS, MASS_LOSS_WINDOW};
-use crate::placement::Load;
+use crate::placement::{Load, Member};
 use round::Round;
 
 #[doc(hidden)]
@@ -242,7 +242,13 @@ fn exhausted(state: &State, server: &Server) -> Option<String> {
 }
 
 /// Returns why a server counts as poison: machine after machine was lost soon after it was placed there.
-fn poison(state: &State, server: &Server) -> Option<String> {
+fn poison(state: &State, (name, server): Member<'_>) -> Option<String> {
+    // An address cannot bring down a machine.
+    let spec = &server.spec;
+    if spec.options().kind == ServerKind::ResourcesOnly && spec.mounts.is_empty() && unit_of(state, name).is_none() {
+        return None;
+    }
+
     let threshold = state.policy().poison_after as usize;
     let window = state.now().0.saturating_sub(server.spec.restart.cluster_per_ms);
     let recent = server.failures.iter().rev().take_while(|failure| failure.at.0 >= window);

@@ -3,7 +3,7 @@
 use expect_test::expect;
 use leaseward_state::internal::{MachineCommand, fence_run};
 use leaseward_state::machine::Cordon;
-use leaseward_state::server::Wanted;
+use leaseward_state::server::{ServerKind, Wanted};
 use leaseward_state::{Command, Reply, Term};
 
 use crate::constraints::{check, settle, world_with};
@@ -93,6 +93,14 @@ fn consecutive_host_losses_mark_a_server_as_poison() {
     world.apply_plan();
     world.set_wanted("a", Wanted::Running);
     check(&mut world, &expect!["assign a to m4 (Started)\n"]);
+}
+
+#[test]
+fn address_alone_is_never_poison() {
+    let mut world = world_with(&["m1", "m2", "m3", "m4"]);
+    world.server("a", |spec| *spec = spec.clone().with_options(|options| options.kind = ServerKind::ResourcesOnly));
+    lose_hosts(&mut world, &["m1", "m2", "m3"]);
+    check(&mut world, &expect!["assign a to m4 (MachineLost) proof Grace(100)\n"]);
 }
 
 /// There was no quorum for a while.

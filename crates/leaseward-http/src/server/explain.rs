@@ -3,7 +3,9 @@
 use leaseward_core::internal::problems::{is_reported_failed, is_unreachable};
 use leaseward_failover::internal::Obstacles;
 use leaseward_failover::placement::{Choice, Load, Ranking, rank};
-use leaseward_state::internal::{CheckKind, failed_move, mount_pin, retrying, server_grace_ms, unit_downtime, unit_of};
+use leaseward_state::internal::{
+    CheckKind, failed_move, has_failure_limit, mount_pin, retrying, server_grace_ms, unit_downtime, unit_of,
+};
 use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{Event, ServerName, State};
 
@@ -261,6 +263,9 @@ fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
             "{name} is WAITING for fencing: the session of {} ended, and the instance there is not proven dead yet.",
             expired.machine
         ),
+        Placement::Failed { .. } if !has_failure_limit(&server.spec.restart) => {
+            format!("{name} has FAILED, and is held back. It is retried later, or when you start it.")
+        }
         Placement::Failed { .. } => format!("{name} has FAILED and was given up."),
     }
 }

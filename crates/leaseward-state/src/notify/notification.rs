@@ -257,7 +257,7 @@ impl Notification {
             EventKind::Test => format!("test notification for {object}"),
             EventKind::Failover => format!("{object} is failing over from {from} to {to}"),
             EventKind::ServerMoved => format!("{object} is moving from {from} to {to}"),
-            EventKind::ServerFailed => format!("{object} failed on every machine that it could try"),
+            EventKind::ServerFailed => format!("{object} has failed"),
             EventKind::ServiceHalted => format!("{object} was halted, because its hosts crash"),
             EventKind::MachineLost => format!("{object} was lost: its session expired"),
             EventKind::MachineRecovered => format!("{object} is connected again"),
@@ -278,11 +278,17 @@ impl Notification {
                 }
             }
         };
-        match self.detail.as_str() {
-            "" => text,
-            "crashed" if kind == EventKind::Failover => format!("{text}: it exited, or failed its health check"),
-            detail => format!("{text}: {detail}"),
-        }
+        let detail = match (kind, self.detail.as_str()) {
+            (_, "") => return text,
+            (EventKind::Failover, "crashed") => "it exited, or failed its health check",
+            (EventKind::Failover, "machine_lost") => "its machine was lost",
+            (EventKind::Failover, "machine_restarted") => "its machine, its agent or the cluster was restarted",
+            (EventKind::Failover, "machine_stopped") => "its machine was shut down",
+            (EventKind::Failover, "network_lost") => "its machine's link is faulty",
+            (EventKind::Failover, "rolled_back") => "it could not start after a move",
+            (_, detail) => detail,
+        };
+        format!("{text}: {detail}")
     }
 }
 

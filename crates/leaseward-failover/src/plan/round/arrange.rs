@@ -123,7 +123,7 @@ fn down_units<'a>(round: &Round<'a>) -> Option<Vec<(DownUnit<'a>, bool)>> {
         let (mut choice, home) =
             (retry::rank_remaining(state, &Load::default(), members[0]).choice, home(state, members[0].0));
         choice.fit.retain(|machine| home.is_none_or(|home| home == machine) && has_sets(state, &members, machine));
-        let is_ready = members.iter().all(|member| is_gone(round, *member) && poison(state, member.1).is_none())
+        let is_ready = members.iter().all(|member| is_gone(round, *member) && poison(state, *member).is_none())
             && members.iter().any(|(name, _)| state.start_blocker(name).is_none())
             && !choice.unfit.values().any(Unfit::is_passing)
             && (home.is_none() || !moves_as_a_whole(round, members[0]));

@@ -3,8 +3,8 @@
 //! Invariant: a companion waits for fencing like any server. It waits for no start slot, brake or earlier backoff,
 //! because its service is already active, and may be unreachable without it.
 
-use leaseward_state::internal::{Standby, held_on, is_retried, unit_obstacle, unit_of};
-use leaseward_state::server::{Placement, Server, ServerKind, Wanted};
+use leaseward_state::internal::{Standby, held_on, is_retried, unit_obstacle};
+use leaseward_state::server::{Placement, Server, Wanted};
 use leaseward_state::{Command, ServiceName};
 
 use super::moves::is_due;
@@ -45,15 +45,11 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
     // it down.
     if !matches!(server.placement, Placement::Unplaced { next: Some(_) }) {
         round.machine_while_paused(member, state.active_machine(service))?;
-        // An address cannot have brought down the machines to which it followed its service.
-        let is_harmless = server.spec.options().kind == ServerKind::ResourcesOnly
-            && server.spec.mounts.is_empty()
-            && unit_of(state, name).is_none();
         let mut exhausted = exhausted(state, server);
         if let Some(why) = exhausted.take_if(|_| is_retried(state, &server.spec.restart)) {
             recover::declare_failed(round, member, why);
         }
-        if let Some(why) = exhausted.or_else(|| poison(state, server).filter(|_| !is_harmless)) {
+        if let Some(why) = exhausted.or_else(|| poison(state, member)) {
             round.plan.commands.push(match &server.placement {
                 Placement::Expired(old) => Command::Settle { server: name.clone(), token: old.token, fence, term },
                 _ => Command::GiveUp { server: name.clone(), why, term },

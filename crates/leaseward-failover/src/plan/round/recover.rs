@@ -24,7 +24,7 @@ pub(super) fn declare_failed(round: &mut Round<'_>, (name, server): Member<'_>, 
 pub(super) fn end_failure(round: &mut Round<'_>, (name, server): Member<'_>) {
     let state = round.state;
     let has_recovered = match &server.placement {
-        Placement::Failed { .. } => is_retried(state, &server.spec.restart) && poison(state, server).is_none(),
+        Placement::Failed { .. } => is_retried(state, &server.spec.restart) && poison(state, (name, server)).is_none(),
         Placement::Assigned(at) if matches!(at.status, ServerStatus::Running { .. }) => {
             let up_since = retrying(state, name).and_then(|record| record.up_since);
             up_since.is_some_and(|since| has_passed(round, since.0.saturating_add(STABLE_AFTER_MS)))
