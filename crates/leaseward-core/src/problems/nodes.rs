@@ -77,7 +77,13 @@ fn node_problems(survey: &Survey, node: &SurveyedNode) -> Vec<Problem> {
         let text = format!("the etcd port of node {name} uses {}", response.health.etcd_limits.join(", and "));
         problems.push(kinds::ETCD_NEAR_LIMIT.of("node", name, text).then("leaseward token ls"));
     }
-    problems.extend(response.health.problems.iter().flatten().filter(|_| node.may_vote()).cloned());
+
+    // A node checks itself only every few seconds, so a caller with old data may have joined since.
+    let has_joined = |problem: &Problem| {
+        problem.kind == kinds::EARLIER_GENERATION.name && survey.nodes.iter().any(|it| it.info.name == problem.place)
+    };
+    let local = response.health.problems.iter().flatten();
+    problems.extend(local.filter(|problem| node.may_vote() && !has_joined(problem)).cloned());
     problems
 }
 
@@ -162,7 +168,11 @@ fn clock_offset(survey: &Survey) -> Option<Problem> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use leaseward_raft::VotingEligibility;
+    use leaseward_raft::net::wire::NodeStatus;
+    use leaseward_state::internal::notify::RenewalGap;
 
     use super::*;
     use crate::problems::survey::NodeResponse;
@@ -228,6 +238,35 @@ mod tests {
                 (vec![3], vec![2]);
             assert_eq!((nodes.spare_voters(needed), nodes.broken_links().len()), (spare, problems), "{text}");
         }
+    }
+
+    #[test]
+    fn voters_that_remain_must_reach_each_other() {
+        let mut nodes = survey("1 2 3");
+        nodes.nodes[1].response.health.unreachable = vec![3];
+        let without = |name: &str| nodes.voters_without(&[name.to_owned()]);
+        assert_eq!(["n1", "n2", "other"].map(without), [(2, 1), (2, 2), (3, 3)]);
+    }
+
+    #[test]
+    fn leader_behind_a_broken_link_is_found_through_a_node_that_renews() {
+        let mut nodes = survey("1x 2 3");
+        let status = NodeStatus { leader: Some(1), ..NodeStatus::default() };
+        nodes.nodes[2].response.status = Some((status, Duration::ZERO));
+        for (reached, ended_ago_ms, expected) in [(1, Some(0), Some((3, 1))), (1, None, None), (2, Some(0), None)] {
+            let health = &mut nodes.nodes[2].response.health;
+            health.reached = vec![reached];
+            health.renewal_gap = Some(RenewalGap { ended_ago_ms, ..RenewalGap::default() });
+            assert_eq!(nodes.node_with_leader().map(|(node, leader)| (node.id, leader.id)), expected);
+        }
+    }
+
+    #[test]
+    fn node_that_has_joined_again_is_not_of_an_earlier_generation() {
+        let mut nodes = survey("1 2 3");
+        let outdated = |name| kinds::EARLIER_GENERATION.of_cluster("voters", "", "").on(name);
+        nodes.nodes[0].response.health.problems = Some(vec![outdated("n2"), outdated("n4")]);
+        assert_eq!(find(&nodes, &State::default(), false), [outdated("n4")]);
     }
 
     #[test]

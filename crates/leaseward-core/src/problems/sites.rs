@@ -45,16 +45,21 @@ pub(super) fn voters_wanted(survey: &Survey, state: &State) -> u32 {
 fn unspread_votes(survey: &Survey, state: &State) -> Option<Problem> {
     let (nodes, policy) = (eligible(survey, state), state.policy());
     let voters: Vec<_> = nodes.iter().filter(|(node, _)| node.votes).map(|(_, site)| site).collect();
-    let sites: Vec<_> = nodes.iter().map(|(_, site)| site).collect();
-    let possible = most_when_spread(&sites, policy.voters_max as usize).filter(|_| voters.len() >= 3)?;
+    let spread = |sites: Vec<&Site>| most_when_spread(&sites, policy.voters_max as usize).filter(|_| voters.len() >= 3);
+    let Some(possible) = spread(nodes.iter().map(|(_, site)| site).collect()) else {
+        // The only node of the third site may be down, and a standby may have taken its vote.
+        let lost = survey.nodes.iter().filter(|node| !node.votes && node.may_vote() && !node.response.is_up);
+        let (lost, _) = lost
+            .map(|node| (node, Site::of(state, node.id, &node.info)))
+            .find(|(_, lost)| spread(nodes.iter().map(|(_, site)| site).chain([lost]).collect()).is_some())?;
+        let text = format!("{}; the votes move once node {} is back", zone_majority(&voters)?, lost.info.name);
+        return Some(kinds::VOTES_NOT_SPREAD.of_cluster("voters", text, "leaseward node ls"));
+    };
 
-    let fault = match Site::with_majority(&voters) {
-        Some(site @ Site::Zone(zone)) => {
-            let held = voters.iter().filter(|other| **other == site).count();
-            format!("zone {zone} holds {held} of {} votes, so its loss stops the cluster", voters.len())
-        }
-        _ if voters.contains(&&Site::Witness) => return None,
-        _ => {
+    let fault = match zone_majority(&voters) {
+        Some(fault) => fault,
+        None if voters.contains(&&Site::Witness) => return None,
+        None => {
             let (witness, _) = nodes.iter().find(|(_, site)| *site == Site::Witness)?;
             format!("witness {} has no vote, so the loss of one site may stop the cluster", witness.info.name)
         }
@@ -75,6 +80,13 @@ fn unspread_votes(survey: &Survey, state: &State) -> Option<Problem> {
     };
     let problem = kinds::VOTES_NOT_SPREAD.of_cluster("voters", format!("{fault}; {cause}"), "leaseward node ls");
     Some(Problem { degrades: !is_upgrading, ..problem })
+}
+
+/// Describes the zone that holds most of the votes, if one does.
+fn zone_majority(voters: &[&Site]) -> Option<String> {
+    let site @ Site::Zone(zone) = Site::with_majority(voters)? else { return None };
+    let held = voters.iter().filter(|other| **other == site).count();
+    Some(format!("zone {zone} holds {held} of {} votes, so its loss stops the cluster", voters.len()))
 }
 
 fn missing_link<'a>(nodes: &[(&'a SurveyedNode, Site)]) -> Option<(&'a str, &'a str)> {
@@ -116,9 +128,57 @@ fn short_ttl(survey: &Survey, state: &State) -> Option<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_raft::Timing;
+    use leaseward_raft::{NodeInfo, Timing, VotingEligibility};
+    use leaseward_state::command::OpenMachine;
+    use leaseward_state::machine::MachineProfile;
+    use leaseward_state::session::Incarnation;
+    use leaseward_state::{ClusterMillis, Command, Entry, MachineName, Term, UnixMillis};
 
     use super::*;
+    use crate::problems::survey::NodeResponse;
+
+    /// Adds a machine whose zone is the first letter of its name.
+    fn add_machine(state: &mut State, name: &str) {
+        let request = Command::OpenMachine(OpenMachine {
+            machine: MachineName::new(name).unwrap(),
+            incarnation: Incarnation { boot_id: name.into(), instance: 1 },
+            profile: MachineProfile { labels: [("zone".into(), name[..1].into())].into(), ..MachineProfile::default() },
+            swept: false,
+            ttl_ms: 3_000,
+        });
+        let (revision, request) = (state.revision().next(), request.into());
+        state.apply(&Entry { revision, term: Term(1), at: UnixMillis(1), elapsed: ClusterMillis(0), request });
+    }
+
+    #[test]
+    fn zone_with_the_majority_is_reported_while_the_witness_is_down() {
+        let (mut state, mut survey) = (State::default(), Survey::default());
+        for (id, name) in (1..).zip(["a1", "a2", "b1", "w1"]) {
+            let is_up = name != "w1";
+            is_up.then(|| add_machine(&mut state, name));
+            let standing = if is_up { VotingEligibility::Voter } else { VotingEligibility::Witness };
+            let (peer_address, api_address, replaces) = Default::default();
+            let info = NodeInfo { name: name.into(), peer_address, api_address, standing, replaces };
+            let response = NodeResponse { is_up, ..NodeResponse::default() };
+            survey.nodes.push(SurveyedNode {
+                id,
+                info,
+                leads: id == 1,
+                votes: is_up,
+                lag: None,
+                is_behind: false,
+                response,
+            });
+        }
+
+        let text = unspread_votes(&survey, &state).unwrap().text;
+        assert_eq!(
+            text,
+            "zone a holds 2 of 3 votes, so its loss stops the cluster; the votes move once node w1 is back"
+        );
+        survey.nodes.pop();
+        assert_eq!(unspread_votes(&survey, &state), None, "two zones cannot be spread");
+    }
 
     #[test]
     fn spread_needs_three_sites() {

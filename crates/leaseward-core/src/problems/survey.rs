@@ -129,11 +129,28 @@ impl Survey {
         pairs.filter(|(from, to)| misses(from, to) && (from.id < to.id || !misses(to, from))).collect()
     }
 
-    /// Returns how many voters work, and would still work without the nodes of these names.
+    /// Returns how many voters would still work without the nodes of these names, and the most votes that one of them
+    /// could get over the links that work.
     #[must_use]
-    pub fn voters_without(&self, lost: &[String]) -> usize {
+    pub fn voters_without(&self, lost: &[String]) -> (usize, usize) {
         let is_left = |node: &&SurveyedNode| node.votes && node.response.is_up && !lost.contains(&node.info.name);
-        self.nodes.iter().filter(is_left).count()
+        let left = || self.nodes.iter().filter(is_left).map(|node| node.id);
+        let broken: Vec<_> = self.broken_links().into_iter().map(|(from, to)| (from.id, to.id)).collect();
+        let votes = |candidate| {
+            left().filter(|id| !broken.contains(&(candidate, *id)) && !broken.contains(&(*id, candidate))).count()
+        };
+        (left().count(), left().map(votes).max().unwrap_or_default())
+    }
+
+    /// Returns a node through which renewals succeed now, and its leader. It matters to a node that has no leader.
+    #[must_use]
+    pub fn node_with_leader(&self) -> Option<(&SurveyedNode, &SurveyedNode)> {
+        self.nodes.iter().filter(|node| node.response.is_up).find_map(|node| {
+            let (leader, health) = (node.response.status.as_ref()?.0.leader?, &node.response.health);
+            let leader = self.nodes.iter().find(|other| other.id == leader && !other.response.is_up)?;
+            let renews = health.renewal_gap?.ended_ago_ms.is_some() && health.reached.contains(&leader.id);
+            renews.then_some((node, leader))
+        })
     }
 
     /// Describes the snapshot that a node is receiving, if it is.

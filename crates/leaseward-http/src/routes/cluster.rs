@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::{Extension, Json};
 use leaseward_core::internal::problems::{Sources, Survey, list};
-use leaseward_raft::Replica;
+use leaseward_raft::{NodeInfo, Replica};
 use leaseward_state::internal::notify::{Problem, Urgency};
 use leaseward_state::{Code, State as ClusterState};
 use serde_json::Value;
@@ -80,8 +80,13 @@ fn summary(
     let (voters, learners): (Vec<_>, Vec<_>) =
         nodes::nodes(survey).into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
     let degrading: Vec<_> = problems.iter().filter(|it| it.degrades).collect();
-    let (health, sentence) =
+    let (health, mut sentence) =
         health(&voters, survey.spare_voters(leasing.voters_needed), leader.as_deref(), &degrading, leasing);
+    // An operator who reads "no leader" might start a recovery.
+    if let Some((node, leader)) = survey.node_with_leader().filter(|_| leader.is_none() && leasing.problem.is_none()) {
+        let (leader, NodeInfo { name, api_address, .. }) = (&leader.info.name, &node.info);
+        sentence = format!("this node cannot reach the leader {leader}, but {name} can: use --addr {api_address}");
+    }
 
     let mut in_sync = Count::default();
     for (name, set) in state.sets() {
@@ -154,6 +159,7 @@ fn health(
     }
 
     match problems.len() {
+        0 if total == 1 => (Health::Ok, format!("1 voter up, {leader} leads, {spare} may fail")),
         0 => (Health::Ok, format!("all {total} voters up, {leader} leads, {spare} may fail")),
         1 => (Health::Degraded, problems[0].text.clone()),
         more => (Health::Degraded, format!("{more} problems, first: {}", problems[0].text)),

@@ -57,11 +57,12 @@ async fn deaths(
 
     // The planner assumes a leader that commits its decisions.
     let voters = survey.nodes.iter().filter(|node| node.votes).count();
-    let (left, needed) = (survey.voters_without(&names), api.replica.voters_needed(voters));
-    if left < needed {
+    let ((left, in_contact), needed) = (survey.voters_without(&names), api.replica.voters_needed(voters));
+    if in_contact < needed {
+        let cause = if left < needed { format!("and it needs {needed}") } else { "but cannot reach each other".into() };
         let sentence = format!(
-            "the cluster would lose its quorum: {left} of {} would remain, and it needs {needed}; every server would \
-             stop, and none would fail over",
+            "the cluster would lose its quorum: {left} of {} would remain, {cause}; every server would stop, and none \
+             would fail over",
             counted(voters, "voter")
         );
         return Ok(At(state.revision(), Json(Prediction { sentence, ..prediction(&state, event, &all_stop(&state)) })));
