@@ -409,9 +409,13 @@ fn items(page: &mut Value) -> Option<&mut Vec<Value>> {
 }
 
 fn connection_error(what: &str, address: &str, cause: &str) -> Diagnostic {
-    Diagnostic::new(Code::Unavailable, format!("{what} at {address}: {cause}"))
+    let error = Diagnostic::new(Code::Unavailable, format!("{what} at {address}: {cause}"))
         .hint("leaseward context ls      list the configured clusters")
-        .hint("--addr host:port          connect to a specific node")
+        .hint("--addr host:port          connect to a specific node");
+    match address == target::DEFAULT_API && !std::path::Path::new(crate::settings::UNIT_CONFIG).exists() {
+        true => error.hint("leaseward init            create a cluster, if this machine is its first"),
+        false => error,
+    }
 }
 
 fn not_leaseward_error(address: &str) -> Diagnostic {

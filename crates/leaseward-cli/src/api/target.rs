@@ -22,7 +22,7 @@ use crate::output::diagnostic::Diagnostic;
 use crate::settings::{SOCKET, Settings, UNIT_CONFIG};
 
 /// The API of a node on this machine.
-const DEFAULT_API: &str = "127.0.0.1:7420";
+pub(super) const DEFAULT_API: &str = "127.0.0.1:7420";
 
 /// The cluster to connect to.
 #[derive(Debug, Clone, Default)]
@@ -203,6 +203,9 @@ fn read_ca_file(file: &Path) -> Result<ClientTls, Diagnostic> {
         Ok(found) if found.is_file() && found.len() == 0 => Diagnostic::from(error)
             .cause("the file is empty; with `cert ca > FILE`, the shell empties it before the command can read it")
             .hint("copy /var/lib/leaseward/tls/ca.pem from a node, and update it with `leaseward cert ca --to FILE`"),
+        Err(missing) if missing.kind() == std::io::ErrorKind::NotFound => Diagnostic::from(error)
+            .hint("--ca-file FILE      a copy of /var/lib/leaseward/tls/ca.pem from any machine of the cluster")
+            .hint("leaseward explain LW0428      if this machine has lost its data directory"),
         _ => error.into(),
     })
 }

@@ -30,7 +30,7 @@ pub(crate) struct SetupArguments {
     #[arg(value_parser = crate::value::path_flag())]
     pub(crate) config: PathBuf,
     /// Time to live of this machine's session, after which its servers fail over. Default: 3s, 20s with the
-    /// `wan` profile, or 30s with PostgreSQL
+    /// `wan` profile, or 30s with PostgreSQL. With Raft, `join` takes a longer TTL if every other machine has one
     #[arg(long, value_name = "DURATION", value_parser = crate::value::duration)]
     pub(crate) lease_ttl: Option<Duration>,
     /// Keep the log in this PostgreSQL database instead of Raft, so two machines are enough. Members ignore it.

@@ -187,7 +187,17 @@ async fn ids(api: &Api, node: &str) -> Result<(u64, u64), Diagnostic> {
     }
     // The responding node may be lagging or removed. A linearizable read makes it catch up, or fails.
     let _: Value = api.get("/v1/leases?limit=1").await?;
-    find_id(api.nodes().await?).ok_or_else(|| Diagnostic::new(Code::NotFound, format!("node/{node} does not exist")))
+    if let Some(found) = find_id(api.nodes().await?) {
+        return Ok(found);
+    }
+
+    let missing = Diagnostic::new(Code::NotFound, format!("node/{node} does not exist"));
+    Err(match api.get::<Value>(Route::from("/v1/machines").then(node)).await {
+        Ok(_) => missing.cause(format!("{node} is a machine that keeps no copy of the data, such as a member")).hint(
+            "stop its agent, set node.role = \"voter\" there, and join it with a token of --replace --role voter",
+        ),
+        Err(_) => missing.hint("leaseward node ls      list the nodes"),
+    })
 }
 
 #[cfg(test)]

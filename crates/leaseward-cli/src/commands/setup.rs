@@ -71,6 +71,13 @@ fn save_context(
     // The local socket needs no token, and survives a change of address.
     let socket = settings.socket().filter(|_| settings.node.role != Role::Member && context.api.is_empty());
     let socket = Vec::from_iter(socket.map(|path| format!("unix:{}", path.display())));
+    // A member that has become a node has addresses, but no token for them.
+    if let Some(path) = settings.socket().filter(|_| settings.node.role != Role::Member && context.token_file.is_none())
+        && !context.api.is_empty()
+        && !context.api.iter().any(|address| address.starts_with("unix:"))
+    {
+        context.api.insert(0, format!("unix:{}", path.display()));
+    }
     for address in if context.token_file.is_some() { [api, socket] } else { [socket, api] }.concat() {
         if !address.is_empty() && !context.api.contains(&address) {
             context.api.push(address);

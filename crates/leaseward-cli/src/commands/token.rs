@@ -130,7 +130,12 @@ pub(crate) fn write_secret(path: &Path, text: &str) -> Result<(), Diagnostic> {
         // An incomplete file would make the next attempt fail.
         written.inspect_err(|_| drop(std::fs::remove_file(path)))
     };
-    write().map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot write {}: {error}", path.display())))
+    write().map_err(|error| {
+        Diagnostic::new(Code::LocalFile, format!("cannot write {}: {error}", path.display())).hint(match error.kind() {
+            std::io::ErrorKind::AlreadyExists => "the file is unchanged: delete it, or name another",
+            _ => "name a new file, in a directory that you can write to",
+        })
+    })
 }
 
 /// Saves a token to the file `to`, and then registers it. In the other order, a failure could lock everyone out.

@@ -149,6 +149,9 @@ pub struct NodeHealth {
     /// How long the replacement of a lost leader may take, with its timing and its round trips.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_ms: Option<u64>,
+    /// The shortest TTL of a connected machine. Only a machine that joins is told.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine_ttl_ms: Option<u64>,
     /// Whether its settings make it a witness. `None` from an earlier release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_witness: Option<bool>,
@@ -168,7 +171,7 @@ impl NodeHealth {
     }
 }
 
-/// Requests a node's [`NodeHealth`], which is not part of the state. A member gets only `election_ms`.
+/// Requests a node's [`NodeHealth`], which is not part of the state. A member gets only the timing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHealthPoll;
 

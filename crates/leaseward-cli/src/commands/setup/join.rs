@@ -53,7 +53,12 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
     if replaces && !has_unit(&arguments.machine) {
         replace::lock(&draft)?;
     }
+    // A member's settings lack the addresses on which a node listens.
+    let was_member = enrolled_role(&files) == Some(MachineRole::Member) && offer.role.is_node();
     configure(&mut file, &applicant, &offer, replaces)?;
+    if was_member {
+        file.add_addresses(Some(&applicant.addresses[0]))?;
+    }
     let database = configure_leasing(&mut file, &arguments.machine, fetch_backend(&applicant).await?)?;
     let settings = file.settings()?;
     let name = applicant.name.clone();
@@ -90,6 +95,9 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
     let trust = files.trust()?;
     note!("✓ {name} is {}enrolled in {} as a {role}", if is_enrolled { "already " } else { "" }, trust.cluster);
     note!("✓ settings are in {}", arguments.machine.config.display());
+    if role == MachineRole::Member && file.is_in_use && !is_enrolled {
+        note!("  it stays a member whatever the token allows, until you change node.role there");
+    }
     if trust.mode != TlsMode::Require && file.is_in_use && !replaces {
         note!("  a running agent loads the certificate by itself");
         return Ok(());
@@ -102,6 +110,10 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
         note!("A cluster needs three running nodes to survive the loss of one. The third may be a witness.");
     }
     Ok(())
+}
+
+fn enrolled_role(files: &TlsFiles) -> Option<MachineRole> {
+    Some(Tls::open(files.clone(), false).ok()?.credentials()?.certificate.subject.role)
 }
 
 fn invitation(global: &Global, arguments: &JoinArguments) -> Result<Invitation, Diagnostic> {
@@ -151,6 +163,10 @@ async fn existing(applicant: &Applicant, files: &TlsFiles, refusal: &Diagnostic)
         matches!(Code::parse(&refusal.code)?, Code::JoinTokenUsed | Code::JoinTokenInvalid | Code::WrongState);
     let tls = Tls::open(files.clone(), false).ok().filter(|_| is_spent)?;
     let role = tls.credentials().filter(|own| own.certificate.subject.name == applicant.name)?.certificate.subject.role;
+    // A machine that is to change its role needs a new certificate.
+    if applicant.role.is_some_and(|wanted| wanted != role) {
+        return None;
+    }
     let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance: 0, purpose: Purpose::Client };
     let node = Connection::open_with(&Connector::Machine(tls), &applicant.addresses[0], &hello).await.ok()?;
     let response = node.call(&RpcRequest::Status, Duration::from_secs(10)).await.ok()?;

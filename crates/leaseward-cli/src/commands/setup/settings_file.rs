@@ -66,7 +66,8 @@ impl SettingsFile {
         if self.draft()? != before {
             let message =
                 format!("{} is already set up with another {section}.{key} than {value:?}", self.path.display());
-            return Err(Diagnostic::new(Code::AlreadyExists, message).hint("leave out the flag, or edit the file"));
+            let fix = format!("leave out the flag, or stop the agent and set {section}.{key} in that file");
+            return Err(Diagnostic::new(Code::AlreadyExists, message).hint(fix));
         }
         self.document = document;
         Ok(())
@@ -102,6 +103,12 @@ impl SettingsFile {
         // The certificate has the name, so it must not follow the host name.
         self.set_default("node", "name", &draft.node.name);
         self.set_default("tls", "dir", absolute(&draft.tls_files().dir)?);
+        self.add_addresses(peer)
+    }
+
+    /// Fills in the addresses that the machine's role needs.
+    pub(super) fn add_addresses(&mut self, peer: Option<&str>) -> Result<(), Diagnostic> {
+        let draft = self.draft()?;
         if !self.has("node", "listen") || draft.node.listen.ip().is_unspecified() {
             let host = draft.node.advertise.clone().or_else(|| own_address(peer).map(|ip| ip.to_string()));
             let host = host.ok_or_else(|| {

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use leaseward_raft::Timing;
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::tls::{Tls, TlsFiles};
-use leaseward_state::internal::{NodeHealthPoll, Respond as _};
+use leaseward_raft::{Backend, Timing};
+use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond as _};
 
 use super::settings_file::SettingsFile;
 use crate::output::diagnostic::Diagnostic;
@@ -18,12 +18,23 @@ const ROUND_TRIPS_PER_TTL: u32 = 25;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes the `wan` profile from the cluster, because the default TTL does not outlast its elections. Warns if the TTL is
-/// too short for the distance to the node.
+/// Takes the `wan` profile from the cluster, because the default TTL does not outlast its elections. Takes a longer TTL
+/// too, if every machine has one. Warns if the TTL is too short for the distance to the node.
 pub(super) async fn adopt(file: &mut SettingsFile, address: &str, files: &TlsFiles) -> Result<(), Diagnostic> {
-    let Some((round_trip, election)) = measure(address, files).await else { return Ok(()) };
-    if !file.has("timing", "profile") && election >= Some(Timing::wan().election_max) {
+    let Some((round_trip, timing)) = measure(address, files).await else { return Ok(()) };
+    if !file.has("timing", "profile")
+        && timing.election_ms.map(Duration::from_millis) >= Some(Timing::wan().election_max)
+    {
         file.set("timing", "profile", "wan");
+    }
+
+    // With a database, the default is long already, and `leasing.max_ttl` limits it.
+    let draft = file.draft()?;
+    let has_default = draft.is_machine() && !file.has("timing", "lease_ttl") && draft.leasing.backend == Backend::Raft;
+    let longer = timing.machine_ttl_ms.map(Duration::from_millis).filter(|ttl| *ttl > draft.timing.lease_ttl.0);
+    if let Some(ttl) = longer.filter(|_| has_default).map(leaseward_http::model::Duration::from) {
+        file.set("timing", "lease_ttl", ttl.to_string());
+        note!("  timing.lease_ttl is {ttl}, the shortest of the other machines; --lease-ttl sets another");
     }
 
     let (settings, needed) = (file.draft()?, round_trip * ROUND_TRIPS_PER_TTL);
@@ -38,8 +49,8 @@ pub(super) async fn adopt(file: &mut SettingsFile, address: &str, files: &TlsFil
     Ok(())
 }
 
-/// Returns the round trip to a node, and how long its elections take. An earlier release does not tell that.
-async fn measure(address: &str, files: &TlsFiles) -> Option<(Duration, Option<Duration>)> {
+/// Returns the round trip to a node, and its cluster's timing. An earlier release does not tell that.
+async fn measure(address: &str, files: &TlsFiles) -> Option<(Duration, NodeHealth)> {
     let connector = Connector::Machine(Tls::open(files.clone(), false).ok()?);
     let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance: 0, purpose: Purpose::Client };
     let node = Connection::open_with(&connector, address, &hello).await.ok()?;
@@ -47,5 +58,5 @@ async fn measure(address: &str, files: &TlsFiles) -> Option<(Duration, Option<Du
         Ok(RpcResponse::Polled(bytes)) => NodeHealthPoll::decode(bytes.as_slice()),
         _ => None,
     };
-    Some((node.path().round_trip(), health.and_then(|health| health.election_ms).map(Duration::from_millis)))
+    Some((node.path().round_trip(), health.unwrap_or_default()))
 }

@@ -65,9 +65,15 @@ impl PeerServer {
                 let poll = poll.get().map_err(|refusal| (Code::Unsupported, refusal.to_string()))?;
                 if matches!(poll, NamedPoll::NodeHealth(_)) {
                     let health = self.health.local();
+                    if from.node.is_some() {
+                        return Ok(RpcResponse::Polled(health.encode()));
+                    }
                     // A machine that joins needs the timing, and no more.
-                    let timing = NodeHealth { election_ms: health.election_ms, ..NodeHealth::default() };
-                    return Ok(RpcResponse::Polled(if from.node.is_some() { health } else { timing }.encode()));
+                    let state = self.view.state();
+                    let ttls = state.machines().filter_map(|(_, it)| Some(state.session(it.session?)?.ttl_ms));
+                    let (election_ms, machine_ttl_ms) = (health.election_ms, ttls.min());
+                    let timing = NodeHealth { election_ms, machine_ttl_ms, ..NodeHealth::default() };
+                    return Ok(RpcResponse::Polled(timing.encode()));
                 }
                 self.state_for(poll.rules()).await.map(|state| RpcResponse::Polled(poll.respond(&state)))
             }),
