@@ -259,7 +259,11 @@ impl Api {
 
     /// Returns the name of the leader that this node knows of.
     pub(crate) fn leader_name(&self) -> Option<String> {
-        self.replica.leader().map(|(_, info)| info.name)
+        // A node that has stood down still has the last report of its consensus core.
+        self.replica
+            .leader()
+            .filter(|_| leaseward_raft::internal::exclusion(&self.replica).is_none())
+            .map(|(_, info)| info.name)
     }
 }
 

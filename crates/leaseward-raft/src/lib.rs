@@ -45,6 +45,7 @@ pub mod internal {
     pub use crate::consensus::benchmark::apply_encoded;
     pub use crate::hosting::Hosting;
     pub use crate::replica::health::credentials::{note_refusal, note_token_use};
+    pub use crate::replica::health::marker::{former_peers, save_former_peers, successor_in};
     pub use crate::replica::membership::founding::{Listed, check_no_cluster, probe_listed};
     pub use crate::replica::membership::readiness::Unready;
     pub use crate::replica::membership::sites::Site;

@@ -56,6 +56,95 @@ async fn old_voters_stand_down_after_a_recovery_and_can_join_again() {
     site.until_three_vote("n1").await;
 }
 
+/// Returns three stopped voters, on which the cluster has been recovered by these commands.
+async fn recovered_by(commands: &str) -> Site {
+    let mut site = Site::new();
+    site.init("").await;
+    site.join("n2", "voter").await;
+    site.join("n3", "voter").await;
+    site.until_three_vote("n1").await;
+    ["n1", "n2", "n3"].iter().for_each(|name| site.kill(name));
+    site.works(commands);
+    site
+}
+
+const RECOVER_TWO: &str = "leaseward node recover n1 & leaseward node recover n2; wait $!";
+
+/// Waits until `n1` or `n2` has stood down, and the other commits. Returns their names in that order.
+async fn loser_and_winner(site: &Site) -> (&'static str, &'static str) {
+    site.until("test -e n1/superseded || test -e n2/superseded").await;
+    let (loser, winner) = if site.path("n1/superseded").exists() { ("n1", "n2") } else { ("n2", "n1") };
+    site.until(&format!("leaseward --addr unix:{loser}/agent.sock,unix:{winner}/agent.sock kv put answer 42")).await;
+    site.fails(&format!("leaseward --addr unix:{loser}/agent.sock --timeout 2s kv put answer 43"), "another node");
+    (loser, winner)
+}
+
+#[tokio::test]
+async fn of_two_recovered_nodes_that_start_together_one_serves_and_the_other_can_join_it() {
+    let mut site = recovered_by(RECOVER_TWO).await;
+    ["n1", "n2"].iter().for_each(|name| site.start(name));
+    let (loser, winner) = loser_and_winner(&site).await;
+    let leaseward = format!("leaseward --addr unix:{winner}/agent.sock");
+    site.until(&format!("{leaseward} status | grep 'machines 2 connected'")).await;
+
+    site.kill(loser);
+    for name in [loser, "n3"] {
+        let token = site.works(&format!("{leaseward} token create {name} --join --replace"));
+        site.works(&format!("leaseward join {} --config {name}.toml --token {token}", site.peer(winner)));
+        site.start(name);
+    }
+    site.until_three_vote(winner).await;
+}
+
+#[tokio::test]
+async fn of_two_recovered_nodes_that_started_apart_one_stands_down_when_they_meet() {
+    let mut site = recovered_by(RECOVER_TWO).await;
+    site.start("n1");
+    site.until("leaseward --addr unix:n1/agent.sock kv put by n1; leaseward --addr unix:n1/agent.sock cert revoke n2")
+        .await;
+    site.works(&format!("kill -STOP {}", site.pid("n1")));
+    site.start("n2");
+    site.until("leaseward --addr unix:n2/agent.sock kv put by n2").await;
+    site.works(&format!("kill -CONT {}", site.pid("n1")));
+    loser_and_winner(&site).await;
+}
+
+#[tokio::test]
+async fn second_restore_of_a_backup_is_refused_by_init_beside_the_first() {
+    let mut site = Site::new();
+    site.init("").await;
+    site.join("n2", "voter").await;
+    site.works("leaseward backup create b.lwb");
+    ["n1", "n2"].iter().for_each(|name| site.kill(name));
+    site.works("for node in n1 n2; do leaseward backup restore b.lwb --to $node; done; ls *.restored-2");
+
+    site.init("").await;
+    let init = format!("leaseward init {}", site.flags("n2"));
+    site.fails(&init, "another node already runs its cluster, as generation 1");
+    site.works(&format!(
+        "leaseward join {} --config n2.toml --token $(leaseward token create n2 --join --replace)",
+        site.peer("n1")
+    ));
+    site.start("n2");
+    site.until("leaseward node ls | grep '^n2 .* up'").await;
+}
+
+#[tokio::test]
+async fn recovered_node_gives_way_to_a_majority_that_returned_before_its_start() {
+    let mut site = recovered_by("leaseward node recover n1").await;
+    ["n2", "n3"].iter().for_each(|name| site.start(name));
+    site.until("leaseward --addr unix:n2/agent.sock kv put late 1").await;
+    site.start("n1");
+    assert_eq!(loser_and_winner(&site).await, ("n1", "n2"));
+    site.works("test ! -e n2/superseded; test ! -e n3/superseded");
+
+    site.kill("n1");
+    let token = site.works("leaseward --addr unix:n2/agent.sock token create n1 --join --replace");
+    site.works(&format!("leaseward join {} --config n1.toml --token {token}", site.peer("n2")));
+    site.start("n1");
+    site.until("leaseward --addr unix:n1/agent.sock kv get late").await;
+}
+
 #[tokio::test]
 async fn restore_and_disk_replacement_work_in_place() {
     let mut site = Site::new();
@@ -96,6 +185,29 @@ async fn restore_and_disk_replacement_work_in_place() {
         site.until_three_vote("n1").await;
     }
     site.works("ls n2/generation-2/wal n2/generation-2.2/wal n1/backups/kept n1/agent/kept n2/agent/kept");
+}
+
+#[tokio::test]
+async fn member_takes_the_clusters_ttl_and_can_become_a_node() {
+    let mut site = Site::new();
+    site.init("").await;
+    let (api, peer) = (site.renumber("m2"), site.peer("n1"));
+    let join = format!("leaseward join {peer} --name m2 --data m2 --config m2.toml --no-start --token");
+    let as_user = "HOME=$PWD/m2-home";
+    site.works(&format!("{as_user} {join} $(leaseward token create m2 --join --role member)"));
+    assert_eq!(site.works("grep lease_ttl m2.toml"), site.works("grep lease_ttl n1.toml"));
+    site.start("m2");
+    site.until("leaseward machine get m2").await;
+    site.fails("leaseward node replace n1 --with m2 --yes", "set node.role");
+
+    site.kill("m2");
+    site.works("sed -i 's/\"member\"/\"voter\"/' m2.toml");
+    let with_token = |flags| format!("{as_user} {join} $(leaseward token create m2 --join --replace {flags})");
+    site.fails(&with_token(""), "is for a member, not a voter");
+    site.until(&with_token("--role voter")).await;
+    site.works(&format!("grep -F 'listen = \"0.0.0.0:7420\"' m2.toml; sed -i 's/0.0.0.0:7420/{api}/' m2.toml"));
+    site.start("m2");
+    site.until(&format!("{as_user} leaseward node ls | grep '^m2 .* up'")).await;
 }
 
 #[tokio::test]

@@ -45,8 +45,11 @@ impl Api {
             with_leader = with_leader.or(index.filter(|_| !is_leaderless && cluster.is_some()));
             deadline = deadline.min(Instant::now() + COMPARE_CLUSTERS_WITHIN);
             let Some(cluster) = cluster else { continue };
-            let (other, first_cluster) = *first.get_or_insert((address, cluster));
-            if first_cluster.meets(cluster) == ClusterRelation::Foreign {
+            let (other, first_cluster, other_is_leaderless) = *first.get_or_insert((address, cluster, is_leaderless));
+            // Of two recoveries of one cluster, one stands down. It must not keep the operator from the other.
+            if first_cluster.lineage() == cluster.lineage() && (is_leaderless || other_is_leaderless) {
+                first = first.filter(|_| is_leaderless).or(Some((address, cluster, is_leaderless)));
+            } else if first_cluster.meets(cluster) == ClusterRelation::Foreign {
                 return Err(Diagnostic::new(
                     Code::ForeignCluster,
                     format!("{other} and {address} belong to different clusters"),

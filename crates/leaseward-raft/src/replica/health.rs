@@ -3,11 +3,12 @@
 pub(crate) mod credentials;
 mod disk;
 pub(super) mod divergence;
-pub(super) mod marker;
+pub(crate) mod marker;
+pub(super) mod rivals;
 pub(crate) mod space;
 pub(super) mod superseded;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use leaseward_state::Code;
@@ -31,6 +32,8 @@ use crate::storage::cache::Cache;
 pub(crate) struct Health {
     quarantined: Mutex<Option<String>>,
     divergence: watch::Sender<Option<Divergence>>,
+    /// Set while a recovered node checks that it is the only one.
+    pub(super) is_deciding: AtomicBool,
     digests: DigestHistory,
     disk: DiskWatch,
     /// What the layers above report about their own work.
@@ -61,6 +64,7 @@ impl Health {
         Self {
             quarantined,
             divergence,
+            is_deciding: AtomicBool::new(false),
             digests,
             disk,
             reported,

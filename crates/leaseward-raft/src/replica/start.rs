@@ -2,6 +2,7 @@
 
 mod log;
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use leaseward_state::{Code, Term};
@@ -22,6 +23,7 @@ use crate::replica::certificates::{Certificates, upkeep};
 use crate::replica::error::StartError;
 use crate::replica::forward::Forwarder;
 use crate::replica::health::marker::Divergence;
+use crate::replica::health::rivals::Rivals;
 use crate::replica::health::superseded;
 use crate::replica::health::{Health, divergence};
 use crate::replica::local::LocalNode;
@@ -114,7 +116,7 @@ impl Replica {
             let digests = opened.machine.digests();
             let diverged = Divergence::recorded(data.path());
             let consensus = options.consensus_runtime.filter(|_| options.database.is_none());
-            let network = (connector, consensus.map(Executors::new).unwrap_or_default());
+            let network = (connector.clone(), consensus.map(Executors::new).unwrap_or_default());
             let node = Arc::new(LocalNode::new(settings, identity, instance, network, options.database, writer, data));
             let view = Arc::new(NodeView::new(node.clone(), &opened, published, peer_acks));
             let content = Arc::new(Content::default());
@@ -143,6 +145,11 @@ impl Replica {
                 snapshots.clone(),
             ));
 
+            // Set before the first caller is accepted.
+            let rivals =
+                Rivals::of(&node, &view.state(), &opened.membership, connector).filter(|_| !health.is_halted());
+            health.is_deciding.store(rivals.is_some(), Ordering::SeqCst);
+
             stop::stop_on_failure(Arc::downgrade(&node), Arc::downgrade(&view), failure.clone());
             node.spawn(listener::run(listener, Arc::new(Server(Arc::downgrade(&server)))));
             let join = if let Start::Join { addresses, .. } = start { addresses } else { Vec::new() };
@@ -170,12 +177,21 @@ impl Replica {
             let parts = Arc::new(parts);
 
             let (weak, members) = (Arc::downgrade(&parts), Arc::downgrade(&parts.members));
+            let health = Arc::downgrade(&parts.health);
             parts.node.spawn(async move {
+                if let Some(rivals) = &rivals {
+                    // The snapshot of a restore has the term 0.
+                    rivals.decide(&health, opened.log.last().is_none_or(|last| last.term == 0)).await;
+                }
+
                 // A node that has never run has acknowledged no entry.
                 let has_no_history = is_new || bootstrap && opened.membership.voters.is_empty();
                 let is_admitted = has_no_history || Members::check_rollback(&members, &opened, &join).await;
                 let Some(parts) = weak.upgrade() else { return };
                 if is_admitted && !parts.health.is_halted() {
+                    if let Some(rivals) = rivals {
+                        parts.node.spawn(rivals.watch(health));
+                    }
                     start_core(parts, opened, snapshots, clock, bootstrap).await;
                 } else {
                     // A peer that this copy reached first would otherwise keep refusing the original node.

@@ -3,7 +3,6 @@
 //! Agents and clients keep running, and the checker keeps its records. So every invariant also holds across a restore.
 //! Simulated config versions have no content, and a backup omits them: a scenario with members must publish none.
 
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +92,27 @@ impl Harness {
         self.until("the voter returns", 20 * SECOND, |harness| harness.all_voters_vote());
     }
 
+    /// Recovers the cluster from a voter that is down, and leaves that voter ready to boot.
+    pub(crate) fn recover_on(&mut self, id: usize) {
+        let checker = self.checker.clone();
+        let program: Program = Arc::new(move |host| {
+            let checker = checker.clone();
+            Box::pin(async move {
+                match recover_in_place(host.data().to_owned(), Duration::ZERO, None, drop).await {
+                    Ok(_) => checker.restored(),
+                    Err(error) => checker.violated(host.now(), &format!("the recovery failed: {error}")),
+                }
+            })
+        });
+        self.world.install(id, program);
+        self.boot(id);
+        self.until_counted(&["restores"]);
+        self.crash(id, true);
+        // The simulated log is not among the files that the recovery has set aside.
+        self.world.machines[id].host.put_disk(SimDisk::default(), MemoryStore::default());
+        self.install_voter(id, None, false);
+    }
+
     /// Replaces a voter with a rehearsal of the backup. The checker does not take it for a node of the cluster.
     pub(crate) fn rehearse_on(&mut self, id: usize) {
         self.restore_on(id, true);
@@ -102,7 +122,8 @@ impl Harness {
     }
 
     /// Erases these voters, and has them join again.
-    pub(crate) fn replace_voters(&mut self, ids: Range<usize>) {
+    pub(crate) fn replace_voters(&mut self, ids: impl IntoIterator<Item = usize>) {
+        let ids = Vec::from_iter(ids);
         let join_address = self.voters().find(|id| !ids.contains(id)).map(address);
         let nodes = self.leader().and_then(|id| self.replica(id)).map(|it| it.status().membership.nodes.len());
         for id in ids {

@@ -44,6 +44,7 @@ pub const ALL: &[Scenario] = &[
     capabilities::RESTORE_SERVERS,
     super::recovery::BACKUPS,
     super::recovery::OLD_VOTERS,
+    super::recovery::TWO_RECOVERIES,
     super::recovery::LIVE_MAJORITY,
     super::voters::ROLLING_DEPLOY,
     super::recovery::REHEARSAL,

@@ -1,4 +1,4 @@
-//! Scenarios for scheduled backups, for voters that return after a recovery, and for a rehearsed restore.
+//! Scenarios for scheduled backups, for voters that return after a recovery, for two recoveries, and for a rehearsed restore.
 
 use leaseward_state::internal::SafetyRule::{AskPeers, BackupDurable, RehearsalApart, StandDown};
 
@@ -19,6 +19,9 @@ pub(super) const BACKUPS: Scenario = Scenario {
 
 pub(super) const OLD_VOTERS: Scenario =
     Scenario { name: "old-voters", setup: machines, script: old_voters, detects: &[Capability(StandDown)] };
+
+pub(super) const TWO_RECOVERIES: Scenario =
+    Scenario { name: "two-recoveries", setup: machines, script: two_recoveries, detects: &[Capability(StandDown)] };
 
 pub(super) const LIVE_MAJORITY: Scenario = Scenario {
     name: "live-majority",
@@ -85,6 +88,38 @@ fn old_voters(harness: &mut Harness) {
     harness.rolled_back.clear();
     old.clone().for_each(|id| harness.isolate(id, 0..1, false));
     harness.replace_voters(old);
+}
+
+/// An operator recovers two survivors, and starts both at nearly the same time. Exactly one may continue the cluster.
+fn two_recoveries(harness: &mut Harness) {
+    harness.limit_ttl();
+    harness.run_for(SECOND);
+    harness.voters().for_each(|id| harness.crash(id, false));
+    [0, 1].into_iter().for_each(|id| harness.recover_on(id));
+
+    harness.rolled_back.extend([0, 1]);
+    harness.boot(0);
+    // The shortest gaps are the likeliest, because both nodes then decide together.
+    let gap = (1 << harness.world.draw(0, 13)) - 1;
+    harness.run_for(gap * MS);
+    harness.boot(1);
+    let stood_down = |harness: &Harness| {
+        Vec::from_iter((0..2).filter(|id| harness.replica(*id).is_some_and(|it| it.status().quarantined.is_some())))
+    };
+    harness.until("one stands down, and the server runs", 20 * SECOND, |harness| {
+        stood_down(harness).len() == 1 && harness.checker.host_of(harness.world.now, "s0").is_some()
+    });
+
+    // It stays out even if it starts while the other is down.
+    let Some(&loser) = stood_down(harness).first() else { return };
+    (0..2).for_each(|id| harness.crash(id, true));
+    harness.boot(loser);
+    harness.run_for(6 * SECOND);
+    harness.boot(1 - loser);
+    harness.until("the same node leads", 20 * SECOND, |harness| harness.leader() == Some(1 - loser));
+
+    harness.rolled_back.clear();
+    harness.replace_voters(harness.voters().filter(|id| *id != 1 - loser));
 }
 
 /// A restore is rehearsed at an address that the live voters and agents keep calling.

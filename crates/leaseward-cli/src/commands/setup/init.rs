@@ -170,6 +170,9 @@ async fn create(
     let replica = replica.map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
 
     let secured = async {
+        if database.is_none() {
+            replica.ready_or_kept_out().await.map_err(|why| Diagnostic::new(Code::Quarantined, why))?;
+        }
         if has_data && database.is_some() {
             // The data directory may lag behind the database, so only the running node knows the state.
             let now = replica.read().await.map_err(|error| in_use(settings).cause(error.to_string()))?;

@@ -5,7 +5,7 @@
 //! - The settings name the cluster before that, so the emptied node cannot create one of its own.
 
 use leaseward::internal::{Admission, pin_conflict, read_id, try_certificate};
-use leaseward_raft::internal::{AWAITS_INIT, OldNode, Peers};
+use leaseward_raft::internal::{AWAITS_INIT, OldNode, Peers, successor_in};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_raft::storage::identity::Identity;
@@ -60,11 +60,12 @@ pub(super) async fn run(global: &Global, arguments: &SetupArguments, address: St
 /// Refuses a cluster that this machine must not use: another one, or a generation that would repeat its fencing tokens.
 pub(super) fn check_can_follow(settings: &Settings, cluster: u128) -> Result<(), Diagnostic> {
     let data = &settings.node.data;
-    // A restore that was never started has issued no token.
+    // A restore that was never started has issued no token. Of a node that has given way, only its agent's tokens count.
     let is_unused = |local_id: u128| {
         data.join(AWAITS_INIT).exists() && ClusterId::of(local_id).lineage() == ClusterId::of(cluster).lineage()
     };
-    let node = Identity::read(data).ok().flatten().map(|node| node.cluster).filter(|local_id| !is_unused(*local_id));
+    let node = Identity::read(data).ok().flatten().map(|node| node.cluster);
+    let node = node.filter(|local_id| !is_unused(*local_id) && successor_in(data) != Some(cluster));
     let mut local_ids = read_id(&settings.agent_dir().join("cluster")).into_iter().chain(node);
     local_ids
         .find_map(|local_id| pin_conflict(local_id, cluster))

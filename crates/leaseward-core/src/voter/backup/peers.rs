@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use leaseward_raft::internal::Peers;
+use leaseward_raft::internal::{Peers, former_peers};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
@@ -12,6 +12,11 @@ use leaseward_state::{State, value};
 
 /// Adds the nodes that the data directory's agent and the `state` know to `names`, the stopped node's own list. Blocks.
 pub(super) fn collect(cluster: u128, state: &State, data: &Path, mut names: BTreeMap<String, String>) -> Peers {
+    // After an earlier recovery, the node's own list may still be empty.
+    for (address, name) in former_peers(data) {
+        names.entry(address).or_insert(name);
+    }
+
     // A backup has the hosts of the enrolled nodes, but not their ports.
     let nodes = state
         .enrolments()

@@ -126,7 +126,7 @@ async fn open(dir: &Path, generation: Option<Generation>) -> Result<Survivor, Ba
         None => Ok(survivor),
         Some(later) => {
             let why = format!(
-                "the cluster of {} was already recovered as generation {later}: join this node to it, or, if all of that \
+                "the cluster of {} continues on other nodes as generation {later}: join this node to it, or, if all of that \
                  generation is lost, pass {} {}",
                 dir.display(),
                 Hosting::of(dir).pick("--generation", "generation"),

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::StartError;
-use leaseward_raft::internal::{OldNode, Peers, peers_of};
+use leaseward_raft::internal::{OldNode, Peers, peers_of, save_former_peers};
 use leaseward_raft::replica::restore::Unfinished;
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::runtime::background::blocking;
@@ -226,7 +226,7 @@ impl Restore {
         }
 
         // The old generation may have started servers and granted leases after the backup.
-        let Prepared { taken, generation, .. } = prepared;
+        let Prepared { taken, generation, peers, .. } = prepared;
         if !self.is_rehearsal {
             state.pause_servers_without_grace();
             if !SafetyRule::RestoreLeases.is_disabled() {
@@ -251,6 +251,9 @@ impl Restore {
                 true => Err("a rehearsal needs none".to_owned()),
                 false => taken.leave_marker(&self.backup_dir(), generation),
             };
+            if !self.is_rehearsal {
+                save_former_peers(target.path(), &peers.names)?;
+            }
             target.finish(old, cluster, &next_state).map_err(refused)?;
             Ok(mark)
         })

@@ -70,7 +70,7 @@ impl Health {
         self.divergence.borrow().as_ref()?.superseded_by
     }
 
-    async fn stop_superseded(&self, successor: u128, address: &str) {
+    pub(super) async fn stop_superseded(&self, successor: u128, address: &str) {
         let divergence = Divergence::superseded(successor, &self.node.settings().data);
         error!(peer = address, "{}", divergence.why);
         self.divergence.send_replace(Some(divergence));

@@ -66,6 +66,13 @@ impl Peers {
         self.query().await.iter().any(|(_, peer)| *peer == Peer::Serving)
     }
 
+    /// Returns whether the nodes that report their state have a leader, or can elect one.
+    pub(crate) async fn is_working(&self) -> bool {
+        let mut peers = self.query().await;
+        peers.retain(|(_, peer)| !matches!(peer, Peer::Refuses(_)));
+        latest_generation(&peers).is_err()
+    }
+
     /// Asks all nodes at the same time. Returns each with its name.
     pub(super) async fn query(&self) -> Vec<(String, Peer)> {
         join_all(self.names.iter().map(|(address, name)| async { (name.clone(), self.query_one(address).await) })).await

@@ -16,6 +16,7 @@ use crate::hosting::Hosting;
 use crate::net::internal::ADDRESSES_FILE;
 use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
+use crate::replica::health::marker::FORMER_PEERS;
 use crate::replica::log::attach::CONVERTING;
 use crate::replica::survivor::Survivor;
 use crate::runtime::disk::sync_names;
@@ -30,8 +31,8 @@ const REPLACING: &str = "replacing";
 pub const AWAITS_INIT: &str = "awaits-init";
 
 /// What belongs to a node, apart from its state. The identity goes last, so that an interrupted move is noticed.
-const NODE_PARTS: [&str; 8] =
-    ["blobs", RESTORED_CA, "beginning", CONVERTING, RECOVERING, AWAITS_INIT, "anchor", "identity"];
+const NODE_PARTS: [&str; 9] =
+    ["blobs", RESTORED_CA, "beginning", CONVERTING, RECOVERING, AWAITS_INIT, FORMER_PEERS, "anchor", "identity"];
 
 /// The marker of a restore into a directory without an old node's files.
 const RESTORING: &str = "restoring";
@@ -40,7 +41,7 @@ const RESTORING: &str = "restoring";
 const RECOVERING: &str = "recovering";
 
 /// What a restore writes. Anything else in the directory is not its own, such as the files of a machine's agent.
-const RESTORED_PARTS: [&str; 5] = ["identity", "anchor", "snapshots", "blobs", RESTORED_CA];
+const RESTORED_PARTS: [&str; 6] = ["identity", "anchor", "snapshots", "blobs", RESTORED_CA, FORMER_PEERS];
 
 /// What a machine or a program can have in a data directory that has no node.
 const KEPT_PARTS: [&str; 8] =

@@ -98,6 +98,7 @@ impl PeerServer {
     }
 
     pub(super) async fn admit_caller(&self, caller: &Caller, hello: &Hello) -> Result<(), TlsError> {
+        self.health.check_rivalry(hello)?;
         self.refuse_earlier_generation(caller, hello)?;
         let is_unknown = match &caller.credential {
             Credential::Program(_) => true,
