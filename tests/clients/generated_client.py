@@ -30,7 +30,10 @@ URL = os.environ["NODES"]
 def validate(response):
     request = response.request
     path = request.url.raw_path.decode().split("?")[0]
-    [item] = [item for route, item in DOCUMENT["paths"].items() if re.fullmatch(re.sub("{.*?}", "[^/]+", route), path)]
+    paths = DOCUMENT["paths"]
+    # As OpenAPI specifies, a route without parameters goes before one with parameters.
+    matches = [item for route, item in paths.items() if re.fullmatch(re.sub("{.*?}", "[^/]+", route), path)]
+    [item] = [paths[path]] if path in paths else matches
     responses = item[request.method.lower()]["responses"]
     status = str(response.status_code)
     declared = responses[status] if response.is_success else responses.get(status, responses["default"])
@@ -89,7 +92,7 @@ def tell_predictions_from_results(client):
 
 
 def read_everything(client, operation_id):
-    """Calls every GET route. The server, lease, timer, service, receiver, key and config set are all named `pay`."""
+    """Calls every GET route. The server, lease, timer, service, receiver, key, token and set are all named `pay`."""
     lease = acquire_lease.sync("pay", client=client, body=models.AcquireLease(holder="generated", ttl="10m"))
     http = client.get_httpx_client()
     http.put("/v1/timers/pay", json={"every": "1h", "command": ["/bin/true"]}).raise_for_status()

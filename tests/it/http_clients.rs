@@ -38,7 +38,6 @@ fn save_programs(dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn generated_client_holds_a_lease_and_moves_a_server() {
-    leaseward_test_support::only_in_slow_suite!();
     if !installed(&["openapi-spec-validator", "openapi-python-client", "curl", "jq"]) {
         return;
     }
@@ -47,7 +46,7 @@ async fn generated_client_holds_a_lease_and_moves_a_server() {
     site.join("m2", "member").await;
     site.works(
         "leaseward cert ca >ca.pem
-        leaseward token create generated --role admin --to admin.token
+        leaseward token create pay --role admin --to admin.token
         leaseward token create nightly --role holder:batch/ --to nightly.token
         mkdir set; echo text >set/file; leaseward config publish pay --from set -m first",
     );
