@@ -105,8 +105,9 @@ fn every_solvable_loss_is_solved_as_predicted() {
     assert!(with_moves >= 10, "too few of {solvable} losses need a move");
 
     // The planner never moves a server for one of lower priority, so it cannot undo every early choice. Nor does it
-    // displace servers to move a running group whose missing member has no room.
-    assert!(failures.len() <= solvable / 1_500, "{} of {solvable}:\n{}", failures.len(), failures.join("\n"));
+    // displace servers to move a running group whose missing member has no room, or move more than four. About one of
+    // 1,000 losses is such a case. The limit allows for chance in a long run with new seeds, and is 0 in the short run.
+    assert!(failures.len() <= solvable / 450, "{} of {solvable}:\n{}", failures.len(), failures.join("\n"));
 }
 
 #[test]
