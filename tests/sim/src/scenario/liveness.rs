@@ -258,7 +258,8 @@ fn late_disk(harness: &mut Harness) {
         harness.status().is_some_and(|status| status.problems.iter().any(|it| it.kind == "server_failed"))
     });
     harness.checker.site(|site| site.without_disks.remove(&(VOTERS + 1)));
-    harness.check_always_one(STAGED_BOUND);
+    // That machine may have had its turn just now, and a pass over all machines takes up to 30 s.
+    harness.check_always_one(35 * SECOND);
 }
 
 /// Another program uses the mount of a group, which an operator moves. Then its machine is cut off for a while.
