@@ -237,9 +237,18 @@ impl LogStore {
     /// Durably makes the log continue after a snapshot. If the log lacks the snapshot's last entry, it either conflicts
     /// with the committed entries or ends before them, so all of its entries are discarded.
     ///
+    /// A received snapshot is stored before its sender's vote. So this also raises an older vote to the leader of that
+    /// entry. Otherwise a deposed leader could resume its term, and append to the entries of a later one.
+    ///
     /// # Errors
     /// The log cannot be written.
     pub async fn begin_after(&self, position: LogPosition) -> Result<(), Failure> {
+        let mut log = self.clone();
+        let vote = Vote { term: position.term, node: position.node, committed: false };
+        if self.lock().vote.is_some_and(|own| (own.term, own.node) < (vote.term, vote.node)) {
+            log.save_vote(&vote.into()).await?;
+        }
+
         let (has_entry, last) = {
             let index = self.lock();
             let has_entry = index.slots.get(&position.index).is_some_and(|slot| slot.position == position);
@@ -249,7 +258,6 @@ impl LogStore {
         if has_entry {
             return Ok(());
         }
-        let mut log = self.clone();
         let after = LogId::from(LogPosition { index: position.index + 1, ..position });
         if last > Some(position.index) {
             log.truncate(after).await?;

@@ -10,10 +10,12 @@ use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::storage::snapshot::Snapshots;
 use leaseward_raft::storage::store::{AppliedTo, MemoryStore, StateStore};
 use leaseward_raft::storage::wal::{Wal, WalIdentity, Writer};
+use leaseward_raft::stored::LogPosition;
 use leaseward_raft::types::TypeConfig;
 use leaseward_state::{Generation, State};
-use openraft::StorageError;
+use openraft::storage::RaftLogStorage;
 use openraft::testing::{StoreBuilder, Suite};
+use openraft::{StorageError, Vote};
 use tempfile::TempDir;
 
 struct Builder {
@@ -48,4 +50,16 @@ fn openrafts_suite_passes_with_the_store_in_memory() {
 #[test]
 fn openrafts_suite_passes_with_sled() {
     Suite::test_all(Builder { sled: true }).expect("it passes");
+}
+
+#[tokio::test]
+async fn snapshot_of_a_later_leader_ends_the_term_of_a_deposed_one() {
+    let (deposed, current) = (Vote::new_committed(1, 1), Vote::new_committed(4, 2));
+    for (before, after) in [(deposed, Vote::new(4, 2)), (current, current), (Vote::new(5, 1), Vote::new(5, 1))] {
+        let (_dir, mut log, _) = Builder { sled: false }.build().await.expect("the stores");
+        log.save_vote(&before).await.expect("a disk");
+
+        log.begin_after(LogPosition { term: 4, node: 2, index: 101 }).await.expect("a disk");
+        assert_eq!(log.read_vote().await.expect("a vote"), Some(after));
+    }
 }
