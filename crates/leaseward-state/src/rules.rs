@@ -152,6 +152,8 @@ pub enum SafetyRule {
     WitnessHandover,
     /// The heartbeats of a distant follower count, although their responses take longer than the interval.
     DistantHeartbeat,
+    /// A node that has granted a vote does not campaign until the candidate has had time to win.
+    VoteDefers,
     /// An agent considers its orders again in every pass.
     OrderRepeat,
     /// A server starts only under a renewal that lists its token.

@@ -151,6 +151,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("bulk-yields", Mutant::Capability(SafetyRule::BulkYields)),
     ("distant-node", Mutant::Capability(SafetyRule::DistantNode)),
     ("distant-heartbeat", Mutant::Capability(SafetyRule::DistantHeartbeat)),
+    ("vote-defers", Mutant::Capability(SafetyRule::VoteDefers)),
     ("spread-votes", Mutant::Capability(SafetyRule::SpreadVotes)),
     ("witness-handover", Mutant::Capability(SafetyRule::WitnessHandover)),
     ("voter-links", Mutant::Capability(SafetyRule::VoterLinks)),

@@ -40,7 +40,7 @@ pub use LeaderContact as Heard;
 /// The timeout of a pre-vote, unless the election timeout is longer.
 const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// After granting a pre-vote, this node waits this long so that the other node campaigns first.
+/// After granting a pre-vote or a vote, this node waits this long so that the other node campaigns first.
 const CAMPAIGN_DELAY: Duration = Duration::from_millis(150);
 
 /// The round trips from a granted pre-vote until the new leader's first append arrives, with one to spare.
@@ -223,6 +223,13 @@ impl Elections {
             self.leader_contact.defer_campaign(candidate.map(|id| self.links.round_trip(id)).unwrap_or_default());
         }
         up_to_date
+    }
+
+    /// Lets a candidate that got this node's vote finish its campaign. A leadership transfer has no pre-vote.
+    pub(crate) fn granted_vote(&self, candidate: NodeId) {
+        if !SafetyRule::VoteDefers.is_disabled() {
+            self.leader_contact.defer_campaign(self.links.round_trip(candidate));
+        }
     }
 
     fn has_lost_leader(&self) -> bool {

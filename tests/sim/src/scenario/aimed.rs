@@ -63,6 +63,7 @@ pub const ALL: &[Scenario] = &[
     super::sites::BROKEN_LINK,
     super::sites::BULK_TRANSFER,
     super::sites::DISTANT_RESTART,
+    super::sites::DISTANT_TRANSFER,
     super::sites::WITNESS_LEADS,
     super::sites::WITNESS_VOTE,
     super::inputs::RAFT,

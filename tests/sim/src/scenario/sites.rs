@@ -49,6 +49,7 @@ staged! {
     BROKEN_LINK = "broken-link", broken_link, DistantNode;
     BULK_TRANSFER = "bulk-transfer", bulk_transfer, BulkYields;
     DISTANT_RESTART = "distant-restart", distant_restart, DistantHeartbeat;
+    DISTANT_TRANSFER = "distant-transfer", distant_transfer, VoteDefers;
     WITNESS_LEADS = "witness-leads", witness_leads, WitnessHandover;
 }
 
@@ -169,7 +170,8 @@ fn bulk_transfer(harness: &mut Harness) {
         }
     }
     let possible = 2 * (SECONDS * u64::from(SLOW_LINK_KILOBITS) * 125 / BATCH_BYTES as u64);
-    harness.until("the transfers use their links", 0, |harness| harness.checker.counted(BATCHES) >= possible);
+    // Only whole batches count, and the last one may be about to arrive.
+    harness.until("the transfers use their links", 2 * SECOND, |harness| harness.checker.counted(BATCHES) >= possible);
 }
 
 /// Voters 400 ms apart boot together, with a member that is 700 ms from all of them.
@@ -193,6 +195,18 @@ fn distant_restart(harness: &mut Harness) {
         if harness.leader() != leader || age.is_none_or(|age| age > Duration::from_secs(1)) {
             return harness.checker.violated(harness.world.now, &format!("the leader's last quorum was {age:?} ago"));
         }
+    }
+}
+
+/// The leadership goes to a distant voter and back. The two near voters could elect one of themselves far sooner.
+fn distant_transfer(harness: &mut Harness) {
+    begin(harness, [400, 10, 400], A);
+    for target in [B, A, B] {
+        keep_running(harness, 2 * SECOND);
+        let term = |harness: &Harness| harness.replica(target).map(|replica| replica.status().term);
+        let before = term(harness);
+        lead(harness, target);
+        harness.until("the transfer takes one election", 0, |harness| term(harness) == before.map(|term| term + 1));
     }
 }
 

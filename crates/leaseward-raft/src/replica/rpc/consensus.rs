@@ -13,7 +13,11 @@ use crate::types::NodeId;
 
 pub(super) async fn handle_vote(core: &RaftLog, vote: Vote, last: Option<LogPosition>) -> RpcResponse {
     let request = VoteRequest { vote: vote.into(), last_log_id: last.map(Into::into) };
-    match core.raft.vote(request).await {
+    let response = core.raft.vote(request).await;
+    if response.as_ref().is_ok_and(|response| response.vote_granted) {
+        core.elections.granted_vote(vote.node);
+    }
+    match response {
         Ok(response) => RpcResponse::Voted {
             vote: response.vote.into(),
             last: response.last_log_id.map(Into::into),
