@@ -193,9 +193,10 @@ async fn ids(api: &Api, node: &str) -> Result<(u64, u64), Diagnostic> {
 
     let missing = Diagnostic::new(Code::NotFound, format!("node/{node} does not exist"));
     Err(match api.get::<Value>(Route::from("/v1/machines").then(node)).await {
-        Ok(_) => missing.cause(format!("{node} is a machine that keeps no copy of the data, such as a member")).hint(
-            "stop its agent, set node.role = \"voter\" there, and join it with a token of --replace --role voter",
-        ),
+        Ok(_) => missing
+            .cause(format!("{node} is a machine that keeps no copy of the data, such as a member"))
+            .hint("stop its agent, set node.role = \"voter\" there, and join it again with a new token")
+            .hint(format!("leaseward token create {node} --join --replace --role voter      create that token")),
         Err(_) => missing.hint("leaseward node ls      list the nodes"),
     })
 }
