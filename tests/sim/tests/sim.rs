@@ -151,6 +151,8 @@ mod heavy {
         work.push((25, "tolerated-long"));
         // An agent opens its session through a voter whose disk has stalled for good.
         work.push((71_010, "liveness"));
+        // A voter's disk stalls for good while the cluster is idle.
+        work.push((24_433_600_500_046, "liveness"));
         // Together with the seeds above, these inject every kind of fault.
         work.extend((2..=8).map(|seed| (seed, "chaos")));
         if is_slow_run() {

@@ -231,6 +231,17 @@ mod tests {
     }
 
     #[test]
+    fn voter_with_a_stalled_disk_is_no_spare_but_one_with_a_slow_disk_is() {
+        let mut nodes = survey("1 2 3");
+        let counts = |nodes: &Survey| (nodes.spare_voters(2), nodes.voters_without(&["n1".to_owned()]));
+        nodes.nodes[2].response.health.slow_disk = Some("a sync takes 300 ms".into());
+        assert_eq!(counts(&nodes), (1, (2, 2)));
+
+        nodes.nodes[2].response.health.is_disk_stalled = true;
+        assert_eq!(counts(&nodes), (0, (1, 1)));
+    }
+
+    #[test]
     fn broken_link_costs_one_spare_unless_a_voter_of_it_is_down() {
         for (text, needed, spare, problems) in [("1 2 3", 2, 0, 1), ("1 2 3 4 5", 3, 1, 1), ("1 2 3x 4 5", 3, 1, 0)] {
             let mut nodes = survey(text);

@@ -75,6 +75,11 @@ impl SurveyedNode {
     pub(super) fn may_vote(&self) -> bool {
         self.info.standing != VotingEligibility::Learner
     }
+
+    /// Returns whether it could vote now. In an idle cluster, a voter with a stalled disk responds and is not behind.
+    fn is_working_voter(&self) -> bool {
+        self.votes && self.response.is_up && !self.response.health.is_disk_stalled
+    }
 }
 
 impl Survey {
@@ -133,7 +138,7 @@ impl Survey {
     /// could get over the links that work.
     #[must_use]
     pub fn voters_without(&self, lost: &[String]) -> (usize, usize) {
-        let is_left = |node: &&SurveyedNode| node.votes && node.response.is_up && !lost.contains(&node.info.name);
+        let is_left = |node: &&SurveyedNode| node.is_working_voter() && !lost.contains(&node.info.name);
         let left = || self.nodes.iter().filter(is_left).map(|node| node.id);
         let broken: Vec<_> = self.broken_links().into_iter().map(|(from, to)| (from.id, to.id)).collect();
         let votes = |candidate| {
@@ -164,11 +169,7 @@ impl Survey {
     pub fn spare_voters(&self, needed: usize) -> usize {
         let is_able = |node: &&SurveyedNode| {
             let response = &node.response;
-            node.votes
-                && response.is_up
-                && !node.is_behind
-                && !response.is_disk_full
-                && response.database_problem.is_none()
+            node.is_working_voter() && !node.is_behind && !response.is_disk_full && response.database_problem.is_none()
         };
         let mut able: BTreeSet<_> = self.nodes.iter().filter(is_able).map(|node| node.id).collect();
 

@@ -169,6 +169,7 @@ impl Health {
     pub(crate) fn local(&self) -> NodeHealth {
         NodeHealth {
             slow_disk: self.slow_disk(),
+            is_disk_stalled: self.stalled_disk().is_some(),
             low_disk: self.disk.space().warning(),
             used_tokens: self.credentials.used(),
             failed_transfers: self.outgoing.failures(),

@@ -126,6 +126,9 @@ impl Orders for MachineView {
 pub struct NodeHealth {
     /// Set while its disk is slow or stalled.
     pub slow_disk: Option<String>,
+    /// Whether its disk has stalled, so that it can neither vote nor acknowledge an entry.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_disk_stalled: bool,
     /// What its last local checks found. `None` before the first.
     pub problems: Option<Vec<Problem>>,
     /// The limits of its etcd port that are nearly reached, each with its use.

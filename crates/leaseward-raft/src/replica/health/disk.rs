@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use leaseward_os::internal::{Blocking, spawn_blocking};
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::Code;
 use rustix::fs::StatVfs;
 use tokio::time::Instant;
@@ -24,8 +24,28 @@ pub(crate) struct DiskWatch {
     /// As of the last check. Unlimited before the first.
     space: Mutex<Space>,
     cache: Option<Cache>,
-    /// The latest sync of the directory, and when it began.
-    probe: Mutex<Option<(Instant, Blocking<()>)>>,
+    probe: Mutex<Option<Probe>>,
+}
+
+/// A sync of the directory. It shows that the disk has stalled while the log is idle.
+struct Probe {
+    began: Instant,
+    is_finished: Box<dyn Fn() -> bool + Send>,
+}
+
+impl Probe {
+    fn start(dir: PathBuf) -> Self {
+        let began = Instant::now();
+        // A simulated host has no threads, and only its log is on a simulated disk.
+        #[cfg(feature = "simulation")]
+        if let Some(host) = crate::runtime::simulation::host() {
+            let write = tokio::spawn(host.log_written());
+            return Self { began, is_finished: Box::new(move || write.is_finished()) };
+        }
+        // Only the time counts. The log reports I/O errors.
+        let sync = spawn_blocking(move || drop(File::open(dir).and_then(|dir| dir.sync_all())));
+        Self { began, is_finished: Box::new(move || sync.is_finished()) }
+    }
 }
 
 impl DiskWatch {
@@ -61,7 +81,10 @@ impl DiskWatch {
 
     /// Returns for how long the probe has been waiting for the disk.
     pub(super) fn probe_wait_time(&self) -> Duration {
-        self.probe().as_ref().filter(|(_, sync)| !sync.is_finished()).map_or(Duration::ZERO, |(at, _)| at.elapsed())
+        self.probe()
+            .as_ref()
+            .filter(|probe| !(probe.is_finished)())
+            .map_or(Duration::ZERO, |probe| probe.began.elapsed())
     }
 
     /// Measures the free space, and starts a probe if one is due.
@@ -86,21 +109,13 @@ impl DiskWatch {
     }
 
     fn start_probe(&self) {
-        // A simulated host has no threads, and only its log is on a simulated disk.
-        #[cfg(feature = "simulation")]
-        if crate::runtime::simulation::host().is_some() {
-            return;
-        }
         let mut probe = self.probe();
-        if probe.as_ref().is_none_or(|(at, sync)| sync.is_finished() && at.elapsed() >= DISK_PROBE_INTERVAL) {
-            let dir = self.dir.clone();
-            // Only the time counts. The log reports I/O errors.
-            let sync = spawn_blocking(move || drop(File::open(dir).and_then(|dir| dir.sync_all())));
-            *probe = Some((Instant::now(), sync));
+        if probe.as_ref().is_none_or(|last| (last.is_finished)() && last.began.elapsed() >= DISK_PROBE_INTERVAL) {
+            *probe = Some(Probe::start(self.dir.clone()));
         }
     }
 
-    fn probe(&self) -> MutexGuard<'_, Option<(Instant, Blocking<()>)>> {
+    fn probe(&self) -> MutexGuard<'_, Option<Probe>> {
         self.probe.lock().expect("lock is not poisoned")
     }
 }
