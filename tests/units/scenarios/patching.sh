@@ -133,7 +133,7 @@ upgrade_to() {
     eventually runs db db m1
 }
 
-has_address() { ip -n "$1" address | grep -q 10.0.0.50; }
+has_address() { mentions 10.0.0.50 ip -n "$1" address; }
 
 scenario_patch_day() {
     local token
