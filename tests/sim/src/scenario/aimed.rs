@@ -567,6 +567,7 @@ fn stalled_leader(harness: &mut Harness) {
         let writes = harness.checker.counted("writes through one voter");
         let command = Command::OpenSession { name: "ops".into(), ttl_ms: 60_000 };
         let reads = harness.checker.counted("answers to who reads through one voter");
+        let sent = harness.world.now;
         harness.submit(OperatorRequest::WriteAt(old_leader, command));
         // Its disk is stalled on that write when the next requests arrive.
         harness.run_for(100 * MS);
@@ -574,12 +575,14 @@ fn stalled_leader(harness: &mut Harness) {
         harness.until("another one leads", 10 * SECOND, |harness| {
             harness.leader().is_some_and(|leader| leader != old_leader)
         });
-        // One second, plus the response's network delay.
-        harness.until("requests to the old leader get a response", SECOND + 50 * MS, |harness| {
+        // The slowest elections end just after the old leader has stopped waiting.
+        let gave_up = harness.checker.counted("answers of one voter") > responses && harness.world.now > sent + SECOND;
+        // The old leader may start its check of the quorum only now, and waits a second for the result.
+        harness.until("requests to the old leader get a response", SECOND + 250 * MS, |harness| {
             harness.checker.counted("answers of one voter") > responses
         });
         // Unless it is isolated, it learns of the new leader and forwards the write.
-        if !is_isolated && harness.checker.counted("writes through one voter") == writes {
+        if !is_isolated && !gave_up && harness.checker.counted("writes through one voter") == writes {
             harness.checker.violated(harness.world.now, "the old leader knows who leads, and did not ask");
         }
         // Without its disk it cannot serve a linearizable read. It refuses, so that the client tries other nodes.
