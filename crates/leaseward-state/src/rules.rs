@@ -154,6 +154,8 @@ pub enum SafetyRule {
     DistantHeartbeat,
     /// A node that has granted a vote does not campaign until the candidate has had time to win.
     VoteDefers,
+    /// A new leader finds the end of a follower's log in one round trip.
+    QuickSearch,
     /// An agent considers its orders again in every pass.
     OrderRepeat,
     /// A server starts only under a renewal that lists its token.

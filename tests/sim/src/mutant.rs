@@ -152,6 +152,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("distant-node", Mutant::Capability(SafetyRule::DistantNode)),
     ("distant-heartbeat", Mutant::Capability(SafetyRule::DistantHeartbeat)),
     ("vote-defers", Mutant::Capability(SafetyRule::VoteDefers)),
+    ("quick-search", Mutant::Capability(SafetyRule::QuickSearch)),
     ("spread-votes", Mutant::Capability(SafetyRule::SpreadVotes)),
     ("witness-handover", Mutant::Capability(SafetyRule::WitnessHandover)),
     ("voter-links", Mutant::Capability(SafetyRule::VoterLinks)),

@@ -41,6 +41,8 @@ pub enum Backend {
     Database(DatabaseModel),
     /// Raft with the default profile, and the third voter as a witness.
     RaftWithWitness,
+    /// Raft with the default profile, and a log that is never purged.
+    RaftWithLongLog,
 }
 
 /// The host of that witness.
@@ -112,6 +114,9 @@ async fn run(
     }
     if matches!(backend, Backend::RaftWithWitness) && host.id() == WITNESS {
         settings.standing = VotingEligibility::Witness;
+    }
+    if matches!(backend, Backend::RaftWithLongLog) {
+        settings.snapshot_after_bytes = u64::MAX;
     }
     let mut options = StartOptions::default();
     if let Backend::Database(model) = backend {

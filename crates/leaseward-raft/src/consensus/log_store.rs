@@ -111,6 +111,30 @@ struct Index {
     voting_since: Option<Instant>,
 }
 
+/// Reads positions that are spread over a log.
+#[derive(Clone, Default)]
+pub(crate) struct Landmarks(Arc<Mutex<Index>>);
+
+impl Landmarks {
+    /// Returns the positions of the last entry, and of those 1, 2, 4, 8 and so on before it.
+    pub(crate) fn read(&self) -> Vec<LogPosition> {
+        let slots = &self.0.lock().expect("lock is not poisoned").slots;
+        let last = slots.last_key_value().map_or(0, |(index, _)| *index);
+        let distances = std::iter::successors(Some(0_u64), |distance| Some(distance.checked_mul(2)?.max(1)));
+        distances.map_while(|distance| Some(slots.get(&last.checked_sub(distance)?)?.position)).collect()
+    }
+
+    /// Returns those of a log with these positions.
+    #[cfg(test)]
+    pub(crate) fn of(positions: impl Iterator<Item = LogPosition>) -> Self {
+        let slot = |position| Slot { position, stamp: 0, bytes: None, decoded: None, location: None };
+        Self(Arc::new(Mutex::new(Index {
+            slots: positions.map(|at| (at.index, slot(at))).collect(),
+            ..Index::default()
+        })))
+    }
+}
+
 /// The log, shared by openraft's core and its readers.
 #[derive(Clone)]
 pub struct LogStore {
@@ -189,6 +213,10 @@ impl LogStore {
     /// Returns for how long a vote has been waiting for the disk.
     pub(crate) fn vote_wait_time(&self) -> Duration {
         self.lock().voting_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    pub(crate) fn landmarks(&self) -> Landmarks {
+        Landmarks(Arc::clone(&self.index))
     }
 
     pub(crate) fn sync(&self) -> &LogSync {

@@ -3,8 +3,7 @@
 //! Invariants:
 //! - A slow append is sent once, and retries wait for it. openraft resends after one heartbeat interval, so a
 //!   follower that is far behind or on a slow link would otherwise never progress.
-//! - A new leader probes a follower's log without entries. openraft searches with a thousand entries at a time,
-//!   which on a slow link would cost the leadership.
+//! - A new leader finds the end of a follower's log in one round trip, and without sending entries (`search.rs`).
 //! - A node receives the entry that removes its vote only once that entry is committed.
 //! - openraft sees a follower's acknowledgement only once the leader's own disk has those entries.
 //! - A leader whose disk or workers have stalled for a heartbeat interval sends nothing, so that its followers replace
@@ -12,7 +11,10 @@
 
 pub(crate) mod commit_notice;
 mod heartbeats;
+mod search;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 
 use std::future::Future;
 use std::time::Duration;
@@ -20,7 +22,7 @@ use std::time::Duration;
 use leaseward_os::internal::spawn;
 use leaseward_state::Term;
 use leaseward_state::internal::SafetyRule;
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::error::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::{OptionalSend, RaftMetrics, Snapshot};
@@ -30,10 +32,11 @@ use tokio::time::{Instant, sleep};
 
 use self::commit_notice::{Burst, Readers};
 use self::heartbeats::Heartbeats;
+use self::search::{BISECTED_ENTRIES_MIN, FollowerRoute, probes};
 use self::snapshot::{SnapshotSender, UnexpectedResponse};
 use crate::consensus::disk_speed::DiskSpeed;
 use crate::consensus::leader_contact::Ballots;
-use crate::consensus::log_store::Promise;
+use crate::consensus::log_store::{Landmarks, Promise};
 use crate::consensus::log_sync::{CoreMetrics, LogSync};
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::consensus::workers::Workers;
@@ -59,6 +62,7 @@ pub(crate) struct Network {
     pub(crate) ballots: Ballots,
     pub(crate) outgoing: Outgoing,
     pub(crate) promise: Promise,
+    pub(crate) landmarks: Landmarks,
     pub(crate) metrics: CoreMetrics,
     pub(crate) sync: LogSync,
     pub(crate) readers: Readers,
@@ -78,6 +82,8 @@ pub(crate) struct Peer {
     heartbeats: Heartbeats,
     /// The position up to which the follower's log is known to match this leader's.
     agreed: Option<(Vote, LogPosition)>,
+    /// The last position that openraft was told to match.
+    reported: Option<LogPosition>,
 }
 
 /// The result of an append, with the last entry that it covers and its completion time.
@@ -121,7 +127,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     async fn new_client(&mut self, target: NodeId, node: &NodeInfo) -> Peer {
         let (network, address) = (self.clone(), node.peer_address.clone());
         let (burst, heartbeats) = Default::default();
-        Peer { network, burst, node: target, address, in_flight: None, heartbeats, agreed: None }
+        Peer { network, burst, node: target, address, in_flight: None, heartbeats, agreed: None, reported: None }
     }
 }
 
@@ -147,7 +153,8 @@ impl Peer {
         self.heartbeats.send((vote, previous), interval * HEARTBEATS_FRESH, call).await
     }
 
-    /// Sends entries, or keeps waiting for those in flight. Returns the response and the last entry that it covers.
+    /// Sends entries, or keeps waiting for those in flight. Returns the response, and the last position that it covers.
+    /// After a search, that may be beyond the entries.
     async fn append(
         &mut self,
         vote: Vote,
@@ -157,6 +164,10 @@ impl Peer {
         time_limit: Duration,
     ) -> Result<(RpcResponse, Option<LogPosition>), CallError> {
         let last = entries.last().map(|entry| entry.position);
+        if let Some(agreed) = self.agreed(vote).filter(|agreed| Some(*agreed) > previous) {
+            return Ok((RpcResponse::Appended(Appended::Success), Some(agreed)));
+        }
+
         let (links, node, address) = (self.network.links.clone(), self.node, self.address.clone());
         let is_in_flight =
             self.in_flight.as_ref().is_some_and(|in_flight| in_flight.is_prefix_of(vote, previous, last));
@@ -165,20 +176,22 @@ impl Peer {
             let heartbeat = RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None };
             spawn(async move { links.call(node, &address, Purpose::Control, &heartbeat, time_limit).await.ok() });
         } else {
-            let is_search = previous.is_some() && self.agreed != previous.map(|previous| (vote, previous));
+            let probes = self.probes(vote, previous, last)?;
             let route = FollowerRoute { links, node, address, time_limit: time_limit.max(APPENDED_WITHIN) };
             let (sync, disk_speed) = (self.network.sync.clone(), self.network.disk_speed.clone());
             let task = spawn(async move {
                 let sent = Instant::now();
-                let search_result = if is_search { route.search(vote, previous, &entries).await } else { Ok(None) };
-                let response = match search_result {
-                    Ok(None) => {
-                        let sent = route.call(&RpcRequest::Append { vote, previous, entries, committed }).await;
-                        sent.map(|response| (response, last))
+                let response = async {
+                    if !probes.is_empty() {
+                        // The entries are needed only if the follower has the previous one, and no later one is found.
+                        let found = route.probe(vote, &probes).await?;
+                        if found != (RpcResponse::Appended(Appended::Success), previous) {
+                            return Ok(found);
+                        }
                     }
-                    Ok(Some(search_result)) => Ok(search_result),
-                    Err(error) => Err(error),
+                    Ok((route.call(&RpcRequest::Append { vote, previous, entries, committed }).await?, last))
                 };
+                let response = response.await;
                 let received = Instant::now();
                 // openraft may see the acknowledgement only once the leader's own disk has the entries.
                 sync.synced(last).await;
@@ -220,6 +233,40 @@ impl Peer {
         response
     }
 
+    /// Returns the position up to which the follower is known to have the log of the leader with this vote.
+    fn agreed(&self, vote: Vote) -> Option<LogPosition> {
+        self.agreed.filter(|(agreed_with, _)| *agreed_with == vote).map(|(_, at)| at)
+    }
+
+    /// Returns the positions to probe before entries are sent. There are none if the entries follow a known match.
+    fn probes(
+        &self,
+        vote: Vote,
+        previous: Option<LogPosition>,
+        last: Option<LogPosition>,
+    ) -> Result<Vec<LogPosition>, CallError> {
+        let Some((previous, last)) = previous.zip(last).filter(|_| self.agreed(vote) != previous) else {
+            return Ok(Vec::new());
+        };
+        let landmarks = if SafetyRule::QuickSearch.is_disabled() { Vec::new() } else { self.network.landmarks.read() };
+        // Checked after the read, because a deposed leader's log may already follow its successor.
+        self.check_leads(vote)?;
+        Ok(probes(previous, last, landmarks))
+    }
+
+    /// Fails once a newer vote is promised, which happens before the log changes.
+    fn check_leads(&self, vote: Vote) -> Result<(), CallError> {
+        let deposed = || CallError::Broken("this node is no longer the leader".to_owned());
+        self.network.promise.allows(&vote).then_some(()).ok_or_else(deposed)
+    }
+
+    /// Returns whether openraft is reading on through a step of its search, although the follower has far more. Large
+    /// entries would make that slow.
+    fn is_needless_read(&self, vote: Vote, previous: Option<LogPosition>) -> bool {
+        let is_far_behind = |(at, agreed): (LogPosition, LogPosition)| agreed.index >= at.index + BISECTED_ENTRIES_MIN;
+        previous == self.reported && previous.zip(self.agreed(vote)).is_some_and(is_far_behind)
+    }
+
     /// Returns whether an uncommitted entry would remove the node's vote. With that entry, the node would neither
     /// campaign nor vote for a shorter log, so if the leader died, the nodes without it could elect no leader.
     /// Committing the entry does not need the node, unless an earlier leader wrote it and a later one has restored the
@@ -244,41 +291,6 @@ impl Peer {
     }
 }
 
-/// The route to a follower, for an append that runs in the background.
-struct FollowerRoute {
-    links: Links,
-    node: NodeId,
-    address: String,
-    time_limit: Duration,
-}
-
-impl FollowerRoute {
-    async fn call(&self, request: &RpcRequest) -> Result<RpcResponse, CallError> {
-        self.links.call(self.node, &self.address, Purpose::Control, request, self.time_limit).await
-    }
-
-    /// Probes whether the follower already has these entries or would reject them. Returns the response if they need
-    /// not be sent.
-    async fn search(
-        &self,
-        vote: Vote,
-        previous: Option<LogPosition>,
-        entries: &[Entry],
-    ) -> Result<Option<(RpcResponse, Option<LogPosition>)>, CallError> {
-        let [.., nearly_last, _] = entries else { return Ok(None) };
-        for at in [Some(nearly_last.position), previous] {
-            let response =
-                self.call(&RpcRequest::Append { vote, previous: at, entries: Vec::new(), committed: None }).await?;
-            match response {
-                RpcResponse::Appended(Appended::Success) if at == previous => {}
-                RpcResponse::Appended(Appended::Conflict) if at != previous => {}
-                response => return Ok(Some((response, at))),
-            }
-        }
-        Ok(None)
-    }
-}
-
 type Rpc<E> = RPCError<NodeId, NodeInfo, RaftError<NodeId, E>>;
 
 /// Unreachable makes openraft wait before it tries again; anything else makes it try at once.
@@ -294,9 +306,15 @@ impl RaftNetwork<TypeConfig> for Peer {
     ) -> Result<AppendEntriesResponse<NodeId>, Rpc<openraft::error::Infallible>> {
         let (vote, previous) = (request.vote.into(), request.prev_log_id.map(Into::into));
         // openraft lets a deposed leader's replication continue briefly, on a log that now follows another leader, so
-        // the entries may not continue from `previous`. The newer vote was promised before the log changed.
-        if !self.network.promise.allows(&vote) {
-            return Err(unreachable(&CallError::Broken("this node is no longer the leader".to_owned())));
+        // the entries may not continue from `previous`.
+        self.check_leads(vote).map_err(|error| unreachable(&error))?;
+
+        // An error makes openraft take the next step of its search at once. It is not repeated, in case openraft
+        // disagrees.
+        if !request.entries.is_empty() && self.is_needless_read(vote, previous) {
+            self.reported = None;
+            let skip = std::io::Error::other("the follower already has these entries; skipping ahead");
+            return Err(RPCError::Network(NetworkError::new(&skip)));
         }
 
         let mut entries: Vec<Entry> = request.entries.into_iter().map(Into::into).collect();
@@ -328,11 +346,17 @@ impl RaftNetwork<TypeConfig> for Peer {
         } else {
             self.burst.sending(sync);
             let sent = Instant::now();
+            let offered = entries.last().map(|entry| entry.position);
             let appended = self.append(vote, previous, entries, committed, option.hard_ttl()).await;
-            if let Ok((RpcResponse::Appended(Appended::Success), Some(last))) = &appended {
-                self.burst.acknowledged(*last, sent);
+            let (response, last) = appended.map_err(|error| unreachable(&error))?;
+            let last = last.min(offered);
+            if let (RpcResponse::Appended(Appended::Success), Some(last)) = (&response, last) {
+                // A search may have found entries that this node has not synced yet.
+                self.network.sync.synced(Some(last)).await;
+                self.burst.acknowledged(last, sent);
+                self.reported = Some(last);
             }
-            appended.map_err(|error| unreachable(&error))?
+            (response, last)
         };
 
         match response {
@@ -343,7 +367,11 @@ impl RaftNetwork<TypeConfig> for Peer {
             RpcResponse::Appended(Appended::Partial(at)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(at.map(Into::into)))
             }
-            RpcResponse::Appended(Appended::Conflict) => Ok(AppendEntriesResponse::Conflict),
+            RpcResponse::Appended(Appended::Conflict) => {
+                // The follower has lost entries, for example with its disk.
+                self.agreed.take_if(|(_, agreed)| Some(*agreed) >= previous);
+                Ok(AppendEntriesResponse::Conflict)
+            }
             RpcResponse::Appended(Appended::HigherVote(vote)) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
             other => Err(unreachable(&UnexpectedResponse(format!("{other:?}")))),
         }
@@ -386,230 +414,5 @@ impl RaftNetwork<TypeConfig> for Peer {
 
     fn backoff(&self) -> Backoff {
         Backoff::new(std::iter::repeat(Duration::from_millis(50)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use tokio::net::TcpListener;
-    use tokio::time::timeout;
-
-    use super::*;
-    use crate::consensus::leader_contact::LastLeaderAck;
-    use crate::net::listener::{self, Serve};
-    use crate::net::transport::Transport;
-    use crate::net::wire::{Hello, Welcome};
-    use crate::stored::Membership;
-
-    /// A follower that takes longer than a heartbeat interval to append entries.
-    #[derive(Default)]
-    struct Busy {
-        appends: AtomicUsize,
-        heartbeats: AtomicUsize,
-    }
-
-    impl Serve for Busy {
-        fn welcome(&self, _: &Hello) -> Welcome {
-            Welcome::Welcome { cluster: 1, node: 2, instance: 1 }
-        }
-
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
-            let RpcRequest::Append { entries, .. } = request else { return RpcResponse::Done };
-            if entries.is_empty() {
-                self.heartbeats.fetch_add(1, Ordering::Relaxed);
-            } else {
-                self.appends.fetch_add(1, Ordering::Relaxed);
-                sleep(Duration::from_millis(300)).await;
-            }
-            RpcResponse::Appended(Appended::Success)
-        }
-
-        fn hears(&self, _: &Hello) -> bool {
-            true
-        }
-
-        fn gone(&self, _: &Hello) {}
-    }
-
-    async fn peer(links: Links, address: String) -> Peer {
-        let ballots = Ballots::of(LastLeaderAck::default());
-        let node = NodeInfo { peer_address: address, ..NodeInfo::default() };
-        Network {
-            links,
-            ballots,
-            outgoing: Outgoing::default(),
-            promise: Promise::default(),
-            metrics: CoreMetrics::default(),
-            sync: LogSync::default(),
-            readers: Readers::default(),
-            general: Executor::default(),
-            workers: Workers::default(),
-            disk_speed: DiskSpeed::default(),
-        }
-        .new_client(2, &node)
-        .await
-    }
-
-    async fn sent_once(pause: Duration) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("bound").to_string();
-        let busy = Arc::new(Busy::default());
-        tokio::spawn(listener::run(listener, Arc::clone(&busy)));
-        let links = Links::new(Transport::PlainLoopback, 1, 1, 9);
-        let mut peer = peer(links, address).await;
-        let vote = Vote::from(openraft::Vote::new_committed(3, 1));
-        let at = |index| LogPosition { term: 3, node: 1, index };
-        let heartbeat = Duration::from_millis(50);
-        let (mut tries, mut last) = (0, 7);
-        let (response, last_index) = loop {
-            tries += 1;
-            // As openraft does. More may be written meanwhile.
-            let entries = (7..=last).map(|index| Entry { position: at(index), payload: Payload::Blank }).collect();
-            let attempt = timeout(heartbeat, peer.append(vote, Some(at(6)), entries, None, heartbeat)).await;
-            match attempt {
-                Ok(result) => break result.expect("a response"),
-                Err(_) => last += 1,
-            }
-            // openraft does other work between attempts. Most responses arrive then, and some become stale.
-            sleep(pause).await;
-            assert!(tries < 100, "replication makes no progress");
-        };
-        assert_eq!((response, last_index), (RpcResponse::Appended(Appended::Success), Some(at(7))));
-        assert!(tries > 1, "the follower was not slow");
-        assert_eq!(busy.appends.load(Ordering::Relaxed), 1);
-        assert!(!pause.is_zero() || busy.heartbeats.load(Ordering::Relaxed) > 0);
-        // Entries under another leader's vote are sent again.
-        let entries = vec![Entry { position: at(8), payload: Payload::Blank }];
-        let newer = Vote::from(openraft::Vote::new_committed(4, 1));
-        peer.append(newer, Some(at(7)), entries, None, heartbeat).await.expect("a response");
-        assert_eq!(busy.appends.load(Ordering::Relaxed), 2);
-    }
-
-    /// A follower that has the log up to an entry.
-    struct Follower {
-        last_index: u64,
-        entries: AtomicUsize,
-    }
-
-    impl Serve for Follower {
-        fn welcome(&self, _: &Hello) -> Welcome {
-            Welcome::Welcome { cluster: 1, node: 2, instance: 1 }
-        }
-
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
-            let RpcRequest::Append { previous, entries, .. } = request else { return RpcResponse::Done };
-            self.entries.fetch_add(entries.len(), Ordering::Relaxed);
-            let matches = previous.is_none_or(|previous| previous.index <= self.last_index);
-            RpcResponse::Appended(if matches { Appended::Success } else { Appended::Conflict })
-        }
-
-        fn hears(&self, _: &Hello) -> bool {
-            true
-        }
-
-        fn gone(&self, _: &Hello) {}
-    }
-
-    /// A connection must open within its timeout, because these tests do not retry a failed request.
-    mod timed {
-        use super::*;
-
-        #[tokio::test]
-        async fn slow_append_is_sent_once_while_heartbeats_continue() {
-            for pause in [0, 200, 400] {
-                sent_once(Duration::from_millis(pause)).await;
-            }
-        }
-
-        #[tokio::test]
-        async fn nothing_is_sent_under_an_old_vote_after_a_newer_promise() {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let address = listener.local_addr().expect("bound").to_string();
-            tokio::spawn(listener::run(listener, Arc::new(Busy::default())));
-            let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
-            for (promised, is_sent) in [((3, 1), true), ((4, 2), false)] {
-                peer.network.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
-                let vote = openraft::Vote::new_committed(3, 1);
-                let request =
-                    AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-                let response = peer.append_entries(request, RPCOption::new(Duration::from_secs(20))).await;
-                assert_eq!(response.is_ok(), is_sent, "{response:?}");
-            }
-        }
-
-        #[tokio::test]
-        async fn new_leader_probes_a_follower_without_entries() {
-            let at = |index| LogPosition { term: 3, node: 1, index };
-            for (last_index, expected, expected_last, sent) in [
-                (2_000, Appended::Success, 999, 0),
-                (100, Appended::Conflict, 500, 0),
-                (700, Appended::Success, 1_000, 500),
-            ] {
-                let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-                let address = listener.local_addr().expect("bound").to_string();
-                let follower = Arc::new(Follower { last_index, entries: AtomicUsize::default() });
-                tokio::spawn(listener::run(listener, Arc::clone(&follower)));
-                let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
-                let vote = Vote::from(openraft::Vote::new_committed(3, 1));
-                let time_limit = Duration::from_secs(10);
-                let entries = |indices: std::ops::RangeInclusive<u64>| {
-                    indices.map(|index| Entry { position: at(index), payload: Payload::Blank }).collect()
-                };
-                let reported =
-                    peer.append(vote, Some(at(500)), entries(501..=1_000), None, time_limit).await.expect("a response");
-                assert_eq!(reported, (RpcResponse::Appended(expected), Some(at(expected_last))), "up to {last_index}");
-                assert_eq!(follower.entries.load(Ordering::Relaxed), sent, "up to {last_index}");
-                // Entries that follow a known match are sent without a probe.
-                if expected_last > 500 {
-                    peer.append(vote, Some(at(expected_last)), entries(expected_last + 1..=1_100), None, time_limit)
-                        .await
-                        .expect("a response");
-                    assert_eq!(follower.entries.load(Ordering::Relaxed) as u64, sent as u64 + 1_100 - expected_last);
-                }
-            }
-        }
-
-        #[tokio::test]
-        async fn entry_that_removes_a_vote_is_sent_only_once_committed() {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let address = listener.local_addr().expect("bound").to_string();
-            tokio::spawn(listener::run(
-                listener,
-                Arc::new(Follower { last_index: 9, entries: AtomicUsize::default() }),
-            ));
-            let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
-            let at = |index| LogPosition { term: 3, node: 1, index };
-            let partial_success = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
-            let (core, reported) = watch::channel(RaftMetrics::new_initial(1));
-            peer.network.metrics.get_or_init(|| reported);
-            // The follower is node 2. Entry 8 sets `voters`, and the leader's core reports `now` as the current voters.
-            for (voters, now, term, first, committed, expected) in [
-                ([1, 3, 4], 2, 3, 7, 7, partial_success(7)),
-                ([1, 3, 4], 2, 3, 8, 7, partial_success(7)),
-                ([1, 3, 4], 3, 3, 8, 8, AppendEntriesResponse::Success),
-                ([1, 2, 4], 2, 3, 8, 7, AppendEntriesResponse::Success),
-                ([1, 3, 4], 3, 4, 8, 7, partial_success(7)),
-                ([1, 3, 4], 2, 4, 8, 7, AppendEntriesResponse::Success),
-            ] {
-                let now = openraft::Membership::new(vec![[1, now, 4].into()], ());
-                core.send_modify(|reported| {
-                    reported.membership_config = Arc::new(openraft::StoredMembership::new(None, now));
-                });
-                let nodes = (1..=4).map(|id| (id, NodeInfo::default())).collect();
-                let members = Payload::Membership(Membership { voters: vec![voters.into()], nodes });
-                let entries = [(7, Payload::Blank), (8, members)].into_iter().filter(|(index, _)| *index >= first);
-                let request = AppendEntriesRequest {
-                    vote: openraft::Vote::new_committed(term, 1),
-                    prev_log_id: Some(at(first - 1).into()),
-                    entries: entries.map(|(index, payload)| Entry { position: at(index), payload }.into()).collect(),
-                    leader_commit: Some(at(committed).into()),
-                };
-                let reported = peer.append_entries(request, RPCOption::new(Duration::from_secs(8))).await;
-                assert_eq!(reported.expect("a response"), expected, "{voters:?} {term} {first} {committed}");
-            }
-        }
     }
 }

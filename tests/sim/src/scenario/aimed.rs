@@ -64,6 +64,7 @@ pub const ALL: &[Scenario] = &[
     super::sites::BULK_TRANSFER,
     super::sites::DISTANT_RESTART,
     super::sites::DISTANT_TRANSFER,
+    super::sites::DISTANT_LONG_LOG,
     super::sites::WITNESS_LEADS,
     super::sites::WITNESS_VOTE,
     super::inputs::RAFT,

@@ -53,6 +53,13 @@ staged! {
     WITNESS_LEADS = "witness-leads", witness_leads, WitnessHandover;
 }
 
+pub(super) const DISTANT_LONG_LOG: Scenario = Scenario {
+    name: "distant-long-log",
+    setup: || Setup { backend: Backend::RaftWithLongLog, ..sites() },
+    script: distant_long_log,
+    detects: &[Mutant::Capability(SafetyRule::QuickSearch)],
+};
+
 pub(super) const WITNESS_VOTE: Scenario = Scenario {
     name: "witness-vote",
     setup: || Setup { voters: 5, ttl: Duration::from_secs(3), backend: Backend::RaftWithWitness, ..machines() },
@@ -88,12 +95,16 @@ pub(super) fn set_slow(link: &mut Link, is_slow: bool) {
 /// Sets the round trips in milliseconds between a and b, a and the witness, and b and the witness. Starts a server on
 /// each machine of the data centres, and lets `leader` lead.
 fn begin(harness: &mut Harness, round_trips: [u64; 3], leader: usize) {
+    set_round_trips(harness, round_trips);
+    define(harness, vec![on(&[0, 1], 1), on(&[1, 0], 1), on(&[3, 0], 1)]);
+    lead(harness, leader);
+}
+
+fn set_round_trips(harness: &Harness, round_trips: [u64; 3]) {
     for ((first, second), millis) in [(A, B), (A, WITNESS), (B, WITNESS)].into_iter().zip(round_trips) {
         between(harness, first, second, |link| set_round_trip(link, millis));
     }
     harness.world.log(&format!("the round trips are {round_trips:?} ms"));
-    define(harness, vec![on(&[0, 1], 1), on(&[1, 0], 1), on(&[3, 0], 1)]);
-    lead(harness, leader);
 }
 
 fn lead(harness: &mut Harness, leader: usize) {
@@ -208,6 +219,24 @@ fn distant_transfer(harness: &mut Harness) {
         lead(harness, target);
         harness.until("the transfer takes one election", 0, |harness| term(harness) == before.map(|term| term + 1));
     }
+}
+
+/// A voter with a long log is elected far from the others. The length must not delay its first renewal.
+fn distant_long_log(harness: &mut Harness) {
+    const ROUND_TRIP_MS: u64 = 400;
+    begin(harness, [1; 3], A);
+    let write = Command::RemoveMachine { machine: name("unknown") };
+    harness.submit(OperatorRequest::Burst(A, write, 1_500));
+    keep_running(harness, 4 * SECOND);
+    set_round_trips(harness, [ROUND_TRIP_MS, 10, ROUND_TRIP_MS]);
+    keep_running(harness, 2 * SECOND);
+
+    let to = harness.replica(B).map(|replica| replica.node());
+    harness.submit(OperatorRequest::Rpc(RpcRequest::Members(MemberChange::Transfer(to))));
+    harness.until("the distant voter is elected", 10 * SECOND, |harness| harness.elected() == Some(B));
+    // One round trip for the probes, one for its first entry, and one to spare.
+    harness.until("it renews sessions", 3 * ROUND_TRIP_MS * MS, |harness| harness.leader() == Some(B));
+    keep_running(harness, 2 * SECOND);
 }
 
 /// The witness keeps the leadership only while the data centres cannot reach each other.

@@ -115,6 +115,7 @@ impl LogStarter<'_> {
             ballots: self.ballots.clone(),
             outgoing: self.outgoing.clone(),
             promise: log.promise(),
+            landmarks: log.landmarks(),
             metrics: Arc::clone(&metrics),
             sync: log.sync().clone(),
             readers: readers.clone(),
