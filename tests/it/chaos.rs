@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use leaseward_test_support::tolerated::{Kind, TTL_LONG};
+use leaseward_test_support::tolerated::{Kind, TTL_LONG, TTL_MIN};
 use leaseward_test_support::{left_out, only_in_slow_suite};
 use leaseward_tests::aged::Age;
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, Fault, NEMESES, Nemesis, Target, schedule};
@@ -181,6 +181,35 @@ mod timed {
         hosts.disk(old).thaw();
         hosts.until_connected(HOSTS.len() as u64).await;
         println!("{} led, now {}", HOSTS[old], HOSTS[new]);
+    }
+
+    /// Config sets share the agent's threads with its renewals, so a scan must not write on one of them.
+    #[tokio::test]
+    async fn config_scans_on_a_stalled_disk_stop_no_server() {
+        if missing().is_some() || !owns_machine() {
+            return left_out!("needs root of the machine, with loop devices");
+        }
+        let setup = Setup { timing: Timing::short(), disk_bytes: Some(512 << 20), ..Setup::default() };
+        let Some(mut hosts) = Hosts::set_up(setup).await else { return };
+        // One set for each of the agent's threads.
+        for set in (0..std::thread::available_parallelism().map_or(1, usize::from)).map(|n| format!("set-{n}")) {
+            hosts.must(&["config", "put", &set, "a.conf", "--text", "one"]);
+            hosts.must(&["config", "policy", &set, "scan_each=100ms"]);
+        }
+        let stamps = Stamps::at(&hosts.dir().join("stamps"));
+        let spec = json!({ "command": [victim(), "stamp", stamps.path()], "candidates": [HOSTS[1]] });
+        hosts.must(&["api", "PUT", "/v1/servers/pay", &spec.to_string()]);
+        hosts.until_some("it executes", async |_| stamps.tail()).await;
+        let shims = hosts.shims(1);
+
+        hosts.disk(1).freeze();
+        let stalled = Instant::now();
+        let has_outlasted_its_ttl = async |hosts: &Hosts| {
+            assert_eq!(hosts.shims(1), shims, "the server stopped after {:?}", stalled.elapsed());
+            stalled.elapsed() > TTL_MIN * 3 / 2
+        };
+        hosts.until("the server has outlasted its TTL", has_outlasted_its_ttl).await;
+        assert!(stamps.age().is_some_and(|age| age < TTL_MIN / 3), "the last stamp is {:?} old", stamps.age());
     }
 
     /// A shim that waits for a disk cannot be killed, so it must not use one while its server runs.

@@ -6,6 +6,7 @@
 //! - A version that can never be applied, or that was rolled back, is retried only on an operator's request or when
 //!   the wanted state or the inputs of its templates change.
 //! - A failed reload causes an immediate rollback.
+//! - Every write runs on a blocking thread. The task shares its runtime with the renewals of the machine's session.
 
 mod drain;
 mod maintenance;
@@ -230,7 +231,7 @@ impl SetTask {
                     if self.state.failing.take().is_some() {
                         self.state.last_logged = None;
                     }
-                    self.clear_interrupted_reload();
+                    self.clear_interrupted_reload().await;
                 }
 
                 match outcome {
@@ -248,7 +249,7 @@ impl SetTask {
                         if want.live.is_some() {
                             self.state.rejection = RejectionState::default();
                             if !self.state.may_have_drifted {
-                                secrets::unmark_if_plain(&self.dirs.state_dir, &want.spec);
+                                secrets::unmark_if_plain(&self.dirs.state_dir, &want.spec).await;
                                 self.drop_lost_patterns().await;
                             }
                         }
@@ -274,7 +275,7 @@ impl SetTask {
                             self.maintain_live_version(want, is_requested && is_refused).await;
                             // If the wanted state changed, the reload may have been cancelled and stays pending.
                             if self.still_wanted(|now| now == want) {
-                                self.clear_interrupted_reload();
+                                self.clear_interrupted_reload().await;
                             }
                         }
                         if is_refused {

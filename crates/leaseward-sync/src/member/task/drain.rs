@@ -25,9 +25,9 @@ impl SetTask {
     }
 
     /// Stops waiting for the reload that the previous agent's crash interrupted: it has been repeated, or cannot be.
-    pub(super) fn clear_interrupted_reload(&mut self) {
+    pub(super) async fn clear_interrupted_reload(&mut self) {
         if std::mem::take(&mut self.state.was_reload_interrupted) {
-            ReloadMarker::new(&self.dirs).set_drained(false);
+            ReloadMarker::new(&self.dirs).set_drained(false).await;
             self.release_drain_slot();
         }
     }

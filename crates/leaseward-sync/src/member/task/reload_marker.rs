@@ -10,6 +10,7 @@
 
 use std::path::PathBuf;
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::config::Digest;
 
 use crate::error::{Result, at};
@@ -58,13 +59,16 @@ impl ReloadMarker {
 
     /// Records whether a reload is running on a drained machine. This need not be durable, because no partly reloaded
     /// program survives a power loss.
-    pub(super) fn set_drained(&self, is_drained: bool) {
+    pub(super) async fn set_drained(&self, is_drained: bool) {
         let path = self.state_dir.join(DRAINED);
-        let result = if is_drained { std::fs::write(&path, "") } else { std::fs::remove_file(&path) };
-        if let Some(error) = result.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
-            tracing::debug!(path = %path.display(), %error,
-                "cannot update the marker that detects an interrupted reload");
-        }
+        let update = move || {
+            let result = if is_drained { std::fs::write(&path, "") } else { std::fs::remove_file(&path) };
+            if let Some(error) = result.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
+                tracing::debug!(path = %path.display(), %error,
+                    "cannot update the marker that detects an interrupted reload");
+            }
+        };
+        spawn_blocking(update).await.ok();
     }
 
     /// Returns whether an agent crashed during a reload on a drained machine. A failed reload is also pending, but was

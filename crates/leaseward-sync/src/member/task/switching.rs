@@ -91,7 +91,7 @@ impl SetTask {
         // Mark a drained reload before it starts, so that the machine stays out if the agent crashes during it.
         let is_drained = self.state.drain_started.is_some() && want.spec.reload.is_some();
         if is_drained {
-            marker.set_drained(true);
+            marker.set_drained(true).await;
         }
 
         // The switch, the reload and any rollback run as one blocking job under the disk lock, so cancelling this
@@ -128,7 +128,7 @@ impl SetTask {
         let done = self.with_progress(&running, goal.number, done).await;
 
         if std::mem::take(&mut self.state.was_reload_interrupted) || is_drained {
-            ReloadMarker::new(&self.dirs).set_drained(false);
+            ReloadMarker::new(&self.dirs).set_drained(false).await;
         }
         match &done {
             // Back off only if the reload is still pending, not after a successful rollback.
