@@ -21,11 +21,16 @@ use crate::hosts::Hosts;
 /// An exit this soon after a fault was healed may still be due to it: exits are polled, and writes are flushed first.
 const FAULT_GRACE: Duration = Duration::from_secs(2);
 
-/// Returns why an exit with this code is expected under this fault.
-fn reason(code: &str, fault: Nemesis) -> Option<&'static str> {
+/// Returns why an exit with this code and message is expected under this fault.
+fn reason(code: &str, message: &str, fault: Nemesis) -> Option<&'static str> {
     match (code, fault) {
         // A new node cannot start on a full disk, and reports that at once. Existing nodes keep running.
         ("LW0605", Nemesis::DiskFull) => Some("it could not start on a full disk"),
+        // The harness wipes the run directory at each boot, like a tmpfs, but keeps it on the disk that it fills. Without
+        // that directory, an agent could not account for its servers.
+        ("LW0600", Nemesis::DiskFull) if message.contains("/run") && message.contains("No space left") => {
+            Some("it could not create its run directory on a full disk")
+        }
         _ => None,
     }
 }
@@ -110,7 +115,8 @@ impl AgentExits {
         };
         let code = exit_message.and_then(code).filter(|_| status.code().is_some());
         let on = self.faults.iter().filter(is_active).map(|fault| fault.nemesis);
-        let expected = code.and_then(|code| on.clone().find_map(|nemesis| Some((code, reason(code, nemesis)?))));
+        let expected =
+            code.and_then(|code| on.clone().find_map(|nemesis| Some((code, reason(code, exit_message?, nemesis)?))));
         match expected {
             Some((code, cause)) => *self.expected.entry(format!("{code}, {cause}")).or_default() += 1,
             None => {
@@ -182,6 +188,15 @@ mod tests {
         let (expected, unexpected) = exits.all();
         assert_eq!(expected.values().collect::<Vec<_>>(), [&2]);
         assert!(unexpected[0].contains("h1 ended by itself") && unexpected[0].contains(FULL), "{}", unexpected[0]);
+    }
+
+    #[test]
+    fn io_error_is_expected_only_for_a_run_directory_without_space() {
+        let is_expected = |message, fault| reason("LW0600", message, fault).is_some();
+        let no_space = "cannot create /host/run: No space left on device (os error 28)";
+        assert!(is_expected(no_space, Nemesis::DiskFull) && !is_expected(no_space, Nemesis::DiskStall));
+        assert!(!is_expected("cannot create /host/run: Permission denied (os error 13)", Nemesis::DiskFull));
+        assert!(!is_expected("cannot write /host/data/wal: No space left on device (os error 28)", Nemesis::DiskFull));
     }
 
     #[test]
