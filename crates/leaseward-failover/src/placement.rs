@@ -19,11 +19,15 @@ use std::time::Duration;
 use leaseward_state::config::{MemberSync, SyncState};
 use leaseward_state::internal::{SafetyRule, failure_of, held_on, mount_pin};
 use leaseward_state::machine::MachineProfile;
+use leaseward_state::network::Severity;
 use leaseward_state::server::{
-    Failure, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec, ServerStatus, Wanted,
+    Cause, Failure, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec, ServerStatus,
+    Wanted,
 };
 use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
 
+use displacement::is_leaving;
+use fitness::Request;
 pub(crate) use fitness::{FENCE_RUN, check_joining};
 pub use ranking::{Ranking, move_objection, rank};
 pub(crate) use ranking::{has_no_fit, rank_among};
@@ -176,7 +180,7 @@ impl Load {
     #[must_use]
     pub fn at(state: &State, now: UnixMillis) -> Self {
         let mut load = Self::default();
-        let (mut joining, mut waiting) = (Vec::new(), Vec::new());
+        let (mut joining, mut waiting, mut sent) = (Vec::new(), Vec::new(), Vec::new());
         for (name, server) in state.servers() {
             // A lost instance may be alive until it is fenced, so anti-affinity must still see it.
             if let Placement::Expired(lost) = &server.placement
@@ -240,12 +244,15 @@ impl Load {
                     continue;
                 }
                 load.add(&next.machine, name, server, false);
+                sent.extend(server.assignment().is_none().then_some(((name, server), &next.machine)));
                 // Its prerequisite may need the start slot, or never start.
                 if !is_blocked {
                     load.machines.entry(next.machine.clone()).or_default().incoming.insert(name.clone());
                 }
             }
         }
+
+        load.release_unusable(state, sent);
 
         // Members start one after another, and the later ones must still find capacity.
         for (name, server, home) in joining {
@@ -258,14 +265,47 @@ impl Load {
         // A server that waits for others keeps its place only while they are about to run. Otherwise it could keep
         // that place from them, or from any server, for ever.
         waiting.iter().for_each(|(member, machine)| load.reserve(machine, *member));
-        for (member @ (name, _), machine) in waiting {
+        for &(member @ (name, _), machine) in &waiting {
             let is_near = state.prerequisites(name).into_iter().all(|other| load.is_about_to_run(state, other, name));
             if !is_near && !SafetyRule::WaitingReservation.is_disabled() {
                 load.release_on(machine, member);
             }
         }
+        waiting.retain(|((name, _), machine)| load.has_server(machine, name) && home(state, name).is_none());
+        load.release_unusable(state, waiting);
 
         load
+    }
+
+    /// Ends the reservations of stopped servers that cannot start on their machines, even after others have left. Such
+    /// a reservation would keep the capacity from every other server for ever.
+    fn release_unusable(&mut self, state: &State, mut reserved: Vec<(Member<'_>, &MachineName)>) {
+        // If two are in each other's way, the first one yields. A dependent only waits where it happened to run.
+        reserved.sort_by_key(|((_, server), _)| {
+            let is_dependent =
+                matches!(&server.placement, Placement::Unplaced { next: Some(next) } if next.cause == Cause::Dependency);
+            (server.spec.priority, !is_dependent)
+        });
+        for (subject @ (name, server), machine) in reserved {
+            let members = &members(state, name, server);
+            let is_ruled_out = |load: &Self| {
+                let request = Request { state, load, subject, members, by_operator: false };
+                request.check(machine, |_| true, Severity::Impaired).is_err_and(|why| why.is_lasting())
+            };
+            if is_ruled_out(self) && is_ruled_out(&self.after_departures(state, machine)) {
+                let machine_load = self.machines.entry(machine.clone()).or_default();
+                machine_load.release(subject);
+                machine_load.incoming.remove(name);
+            }
+        }
+    }
+
+    /// Returns the load of one machine without the servers that are leaving it.
+    fn after_departures(&self, state: &State, machine: &MachineName) -> Self {
+        let mut rest = self.machines.get(machine).cloned().unwrap_or_default();
+        let present = self.servers_on(machine).filter_map(|name| state.named_server(name));
+        present.filter(|member| is_leaving(state, *member, machine)).for_each(|member| rest.release(member));
+        Self { machines: [(machine.clone(), rest)].into(), ..Self::default() }
     }
 
     /// Returns whether a prerequisite of `dependent` has a machine, or is on its way to one that can take it.

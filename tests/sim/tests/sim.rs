@@ -153,6 +153,8 @@ mod heavy {
         work.push((71_010, "liveness"));
         // A voter's disk stalls for good while the cluster is idle.
         work.push((24_433_600_500_046, "liveness"));
+        // A dependent or a group no longer fits on the machine that it waits for.
+        work.extend([18, 24, 92].map(|seed| (3_078_937_000_000 + seed, "liveness")));
         // Together with the seeds above, these inject every kind of fault.
         work.extend((2..=8).map(|seed| (seed, "chaos")));
         if is_slow_run() {

@@ -145,3 +145,54 @@ fn waiting_dependent_keeps_its_place_during_a_restart_and_from_a_lower_priority(
         assert_eq!([world.machine_of("batch"), world.machine_of("another")], [Some("m2".into()), None]);
     }
 }
+
+/// Defines a server that starts after `db`.
+fn add_dependent(world: &mut World, name: &str, weight: u32, candidates: &[&str]) {
+    world.server(name, |spec| {
+        relate(spec, &["db"], None);
+        (spec.weight, spec.candidates) = (weight, machines(candidates));
+    });
+    world.converge();
+}
+
+#[test]
+fn dependent_that_no_longer_fits_keeps_no_capacity() {
+    let world = &mut World::sized([3, 3, 3]);
+    world.add("db", 0, 2, &["m3", "m2"]);
+    world.add("cache", 0, 1, &["m3", "m1"]);
+    world.add("small", 0, 1, &["m1", "m2"]);
+    add_dependent(world, "api", 2, &["m1", "m2"]);
+    add_dependent(world, "batch", 2, &["m2", "m1"]);
+    world.close("m3");
+    world.converge();
+    let down = ["db", "cache", "small", "api", "batch"].into_iter().filter(|name| world.machine_of(name).is_none());
+    assert_eq!(Vec::from_iter(down), ["batch"], "{}", world.clone().plan_text());
+}
+
+#[test]
+fn dependent_that_anti_affinity_excludes_keeps_no_capacity() {
+    let world = &mut World::sized([3, 3, 3]);
+    world.add("db", 0, 1, &["m3", "m2"]);
+    world.server("web", |spec| relate(spec, &["db"], Some("db")));
+    world.add("rival", 0, 1, &["m3", "m2"]);
+    add_dependent(world, "batch", 2, &["m2"]);
+    world.separate("batch", "rival");
+    world.close("m3");
+    world.converge();
+    assert_eq!(["db", "web", "rival"].map(|name| world.machine_of(name)), ["m2"; 3].map(|it| Some(it.to_owned())));
+}
+
+#[test]
+fn group_that_no_longer_fits_keeps_no_capacity_for_any_member() {
+    let world = &mut World::sized([1, 4, 4]);
+    world.add("db", 0, 2, &["m3", "m2"]);
+    add_dependent(world, "api", 1, &["m2"]);
+    for name in ["log", "proxy"] {
+        world.server(name, |spec| relate(spec, &["api"], Some("api")));
+    }
+    world.converge();
+    world.close("m3");
+    world.converge();
+    world.add("other", 0, 2, &["m2"]);
+    assert_eq!(["db", "other", "api"].map(|name| world.machine_of(name).is_some()), [true, true, false]);
+}

@@ -54,7 +54,7 @@ staged! {
 }
 
 /// The spec of server `sI`. Other servers and the machines are given by their numbers.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Definition {
     candidates: Vec<usize>,
     weight: u32,
@@ -84,6 +84,7 @@ pub(super) fn define(harness: &mut Harness, definitions: Vec<Definition>) {
     harness.checker.site(|site| (site.repaired, site.hook_time) = (all.collect(), SECOND));
     for (number, it) in definitions.into_iter().enumerate() {
         let (own, with, after) = (server(number), it.with.map(server), it.after.map(server));
+        harness.world.log(&format!("{own} is {it:?}"));
         harness.checker.relate(&own, with.as_ref(), after.as_ref());
         let mut spec = ServerSpec::new(["true"]).with_options(|it| (it.with, it.after) = (with, Vec::from_iter(after)));
         spec.candidates = it.candidates.iter().map(|machine| name(&format!("m{machine}"))).collect();
