@@ -44,7 +44,9 @@ impl Harness {
         let may_move = is_calm && !needs_disk(&own) && own.iter().all(|(member, _)| !self.runs(member));
         let mut units = vec![Unit { members: own, hosts }];
         for (other, _) in state.servers() {
+            // A server whose mount cannot be released keeps its capacity, because it has no other host.
             let host = self.checker.host_of(now, other.as_str()).filter(|_| self.runs(other));
+            let host = host.or_else(|| self.agents().find(|id| repaired.contains(id) && is_mounted_on(*id, other)));
             let is_listed = units.iter().flat_map(|unit| &unit.members).any(|(member, _)| *member == other);
             let (Some(host), false) = (host, is_listed) else { continue };
             let members = group(state, other);
