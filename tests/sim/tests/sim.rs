@@ -155,6 +155,10 @@ mod heavy {
         work.push((24_433_600_500_046, "liveness"));
         // A dependent or a group no longer fits on the machine that it waits for.
         work.extend([18, 24, 92].map(|seed| (3_078_937_000_000 + seed, "liveness")));
+        // A group's failover target lacks the disk.
+        work.push((3_078_937_000_352, "liveness"));
+        // A server with a busy mount keeps the capacity that its prerequisite would need.
+        work.push((3_078_937_000_398, "liveness"));
         // Together with the seeds above, these inject every kind of fault.
         work.extend((2..=8).map(|seed| (seed, "chaos")));
         if is_slow_run() {

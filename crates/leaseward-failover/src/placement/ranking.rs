@@ -189,7 +189,9 @@ fn order(request: Request<'_>, choice: &mut Choice) {
     }
 
     // Prefer a failover target that is prepared. In a group, one member that lacks something there decides.
-    let targets = members.iter().filter_map(|(_, server)| server.failover_target());
+    // A member that waits for another keeps its target, so that must not count once the other has failed to start.
+    let has_failed = members.iter().any(|(_, server)| server.assignment().is_none() && last_failure(server).is_some());
+    let targets = members.iter().filter(|_| !has_failed).filter_map(|(_, server)| server.failover_target());
     if let Some(target) = targets.max_by_key(|target| matches!(target.readiness, Readiness::Lacking(_)))
         && let Some(index) = choice.fit.iter().position(|machine| *machine == target.machine)
     {

@@ -55,6 +55,25 @@ fn failed_server_is_announced_once_and_runs_within_a_minute_of_a_repair_of_any_m
 }
 
 #[test]
+fn failover_target_of_a_waiting_member_does_not_decide_where_its_group_is_retried() {
+    // The disk comes late, and only to the machine that the preparation ranked last.
+    for (lacking, working) in [(None, "m3"), (Some("there is no program serve"), "m2")] {
+        let world = &mut World::with_three_machines();
+        world.server("db", |spec| spec.candidates = machines(&["m1", "m2", "m3"]));
+        world.server("web", |spec| relate(spec, &["db"], Some("db")));
+        world.converge();
+        world.suspect("m1", true);
+        world.apply_plan();
+        ["db", "web"].into_iter().for_each(|name| world.prepared("m2", name, lacking));
+        world.close("m1");
+
+        run(world, 200, |_, _| true);
+        let starts = run(world, 60, |_, machine| machine != working);
+        assert_eq!(world.machine_of("web").as_deref(), Some(working), "{starts:?}");
+    }
+}
+
+#[test]
 fn stored_limit_still_gives_up_and_a_new_default_restarts_nothing() {
     let world = &mut World::with_three_machines();
     world.server("kept", |spec| spec.restart.cluster = 6);
