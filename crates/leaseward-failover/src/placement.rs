@@ -320,7 +320,9 @@ impl Load {
             _ => None,
         };
         let is_open = |to: &&MachineName| state.machine(to).is_some_and(|machine| machine.cordoned.is_none());
-        let to = home(state, name).or(next.map(|next| &next.machine).filter(is_open));
+        // A member may fit on a machine where its group does not, and then has no reservation. A companion never has one.
+        let has_place = |to: &&MachineName| self.has_server(to, name) || state.companion_of(name).is_some();
+        let to = home(state, name).or(next.map(|next| &next.machine).filter(is_open).filter(has_place));
         should_run(server)
             && to.is_some_and(|to| !check_joining(state, self, (name, server), to).is_err_and(|why| why.is_lasting()))
     }

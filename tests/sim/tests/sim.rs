@@ -154,7 +154,7 @@ mod heavy {
         // A voter's disk stalls for good while the cluster is idle.
         work.push((24_433_600_500_046, "liveness"));
         // A dependent or a group no longer fits on the machine that it waits for.
-        work.extend([18, 24, 92].map(|seed| (3_078_937_000_000 + seed, "liveness")));
+        work.extend([18, 24, 92, 920].map(|seed| (3_078_937_000_000 + seed, "liveness")));
         // A group's failover target lacks the disk.
         work.push((3_078_937_000_352, "liveness"));
         // A server with a busy mount keeps the capacity that its prerequisite would need.
