@@ -159,6 +159,8 @@ mod heavy {
         work.push((3_078_937_000_352, "liveness"));
         // A server with a busy mount keeps the capacity that its prerequisite would need.
         work.push((3_078_937_000_398, "liveness"));
+        // An instance mounts and never executes, and its successor takes the mount over.
+        work.push((3_078_937_000_560, "liveness"));
         // Together with the seeds above, these inject every kind of fault.
         work.extend((2..=8).map(|seed| (seed, "chaos")));
         if is_slow_run() {

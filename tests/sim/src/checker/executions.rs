@@ -231,8 +231,9 @@ impl Checker {
     /// Gives the file system of a dead instance to its successor, which has it mounted from now on.
     pub(crate) fn take_over(&self, now: At, number: u64) {
         let mut inner = self.lock();
-        let Some(Shim { server, host, .. }) = inner.shims.remove(&number) else { return };
-        let is_stale = inner.started.get(&server).is_some_and(|(_, last)| *last != host.id());
+        let Some(Shim { server, host, token, .. }) = inner.shims.remove(&number) else { return };
+        // An instance can mount and then stop before it executes. A run before that does not make its mount old.
+        let is_stale = inner.started.get(&server).is_some_and(|(last, on)| *on != host.id() && *last > token);
         drop(inner);
         self.count("mounts taken over");
         if is_stale {
