@@ -1,9 +1,12 @@
-//! Determines when an elected leader may act: once it has applied the log that it inherited.
+//! Determines when an elected leader may act: once it has applied the log that it inherited, and until it is replaced.
+
+use std::sync::Arc;
 
 use leaseward_state::Term;
 use openraft::ServerState;
 use tokio::sync::watch;
 
+use crate::consensus::election::LeaderContact;
 use crate::rules::{Rule, broken};
 use crate::types::Raft;
 
@@ -12,13 +15,16 @@ use crate::types::Raft;
 /// Waiting for the new leader's own first entry is not enough. A restarted sole voter continues its term without such
 /// an entry, and its log may hold the unapplied end of a session. It must not acknowledge that session's renewals (rule
 /// R2).
-pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Option<Term>>) {
+///
+/// The leadership ends with the first message from a later leader. While the disk is stalled, the core does not notice
+/// that message, and the node would go on with the leader's work, such as a fence hook.
+pub(crate) async fn follow(raft: Raft, contact: Arc<LeaderContact>, leadership: watch::Sender<Option<Term>>) {
     let mut metrics = raft.metrics();
     let mut barrier: Option<(u64, u64)> = None;
     loop {
         let now = {
             let metrics = metrics.borrow_and_update();
-            if metrics.state == ServerState::Leader {
+            if metrics.state == ServerState::Leader && contact.successor(metrics.current_term).is_none() {
                 let term = metrics.current_term;
                 let last = metrics.last_log_index.unwrap_or_default();
                 // Fix the barrier once per term. If it moved with the log, a busy leader might never reach it.
@@ -36,9 +42,11 @@ pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Option<Term>>) 
         };
 
         leadership.send_if_modified(|current| std::mem::replace(current, now) != now);
-        if metrics.changed().await.is_err() {
-            leadership.send_replace(None);
-            return;
+        tokio::select! {
+            biased;
+            changed = metrics.changed() => if changed.is_err() { break },
+            () = contact.succeeded(now.map_or(0, |term| term.0)), if now.is_some() => {}
         }
     }
+    leadership.send_replace(None);
 }

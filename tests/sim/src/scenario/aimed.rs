@@ -52,6 +52,7 @@ pub const ALL: &[Scenario] = &[
     super::liveness::RANDOM,
     super::liveness::POWER_CUT,
     super::liveness::ORPHANED_HOOK,
+    super::liveness::STALLED_FENCER,
     super::liveness::LATE_DISK,
     super::liveness::BUSY_MOUNT,
     super::liveness::WAITING_DEPENDENT,

@@ -3,6 +3,7 @@
 //! `liveness` draws the servers and the faults at random. Each other scenario stages one way to leave a server down.
 
 use leaseward::ServerName;
+use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
 use leaseward_state::internal::{SafetyRule, ServerExtension, StandbyCheck};
 use leaseward_state::server::{Hook, HookStep, Mount, ServerSpec};
@@ -40,6 +41,13 @@ macro_rules! staged {
 }
 
 pub(super) const RANDOM: Scenario = Scenario { name: "liveness", setup: site, script: random, detects: &[] };
+
+pub(super) const STALLED_FENCER: Scenario = Scenario {
+    name: "stalled-fencer",
+    setup: site,
+    script: stalled_fencer,
+    detects: &[Mutant::Lease(Rule::Successor)],
+};
 
 staged! {
     POWER_CUT = "power-cut", power_cut, FenceReturn;
@@ -243,6 +251,19 @@ fn orphaned_hook(harness: &mut Harness) {
     if let Some(leader) = harness.leader() {
         harness.crash(leader, false);
         harness.checker.site(|site| site.repaired.remove(&leader));
+    }
+    harness.boot(MEMBER);
+    harness.check_always_one(STAGED_BOUND);
+}
+
+/// The leader's disk stalls for good while its hook runs, and the hook's target comes back.
+fn stalled_fencer(harness: &mut Harness) {
+    define(harness, vec![with_disk(&[3])]);
+    harness.checker.site(|site| site.hook_time = 6 * SECOND);
+    harness.power_off(MEMBER);
+    harness.until("the hook runs", 10 * SECOND, |harness| harness.checker.site(|site| !site.hooks.is_empty()));
+    if let Some(leader) = harness.leader() {
+        harness.world.machines[leader].host.stall_disk(At::MAX);
     }
     harness.boot(MEMBER);
     harness.check_always_one(STAGED_BOUND);

@@ -163,7 +163,7 @@ impl LogStarter<'_> {
 
         let confirmer = consensus.enter(|| {
             self.health.spawn_until_halted(probe.run(raft.metrics()));
-            self.node.spawn(leader_ready::follow(raft.clone(), leadership));
+            self.node.spawn(leader_ready::follow(raft.clone(), Arc::clone(&elections.leader_contact), leadership));
             self.health.spawn_until_halted(elections.clone().run());
             Confirmer::start(rounds)
         });
