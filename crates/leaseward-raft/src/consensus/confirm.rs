@@ -20,6 +20,7 @@ use futures_util::stream::FuturesUnordered;
 use leaseward_os::internal::spawn;
 use leaseward_state::{SessionId, Term};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 
 use crate::consensus::log_store::LogStore;
 use crate::consensus::peer_acks::PeerTracker;
@@ -57,7 +58,8 @@ impl Confirmer {
     /// Starts the task that runs the rounds; it ends with the last handle.
     pub(crate) fn start(rounds: Rounds) -> Self {
         let (confirmer, queue) = Self::queue();
-        spawn(run(rounds, queue));
+        let rounds = Arc::new(rounds);
+        spawn(run(queue, move |renewed| Arc::clone(&rounds).round(renewed)));
         confirmer
     }
 
@@ -90,16 +92,29 @@ impl Confirmer {
     }
 }
 
-async fn run(rounds: Rounds, mut queue: mpsc::Receiver<Waiter>) {
+/// Runs one round at a time, so that the callers share rounds, unless a round is overdue.
+async fn run<F>(mut queue: mpsc::Receiver<Waiter>, start_round: impl Fn(Option<Vec<SessionId>>) -> F)
+where
+    F: Future<Output = Option<Term>> + Send + 'static,
+{
     while let Some(first) = queue.recv().await {
         // Collect the callers before the round starts. One that arrives during it must wait for the next (rule R2).
         let mut waiting = vec![first];
         while let Ok(next) = queue.try_recv() {
             waiting.push(next);
         }
-        let confirmed = rounds.round(renewed_by(&waiting)).await;
-        for waiter in waiting {
-            waiter.done.send(confirmed).ok();
+        let round = start_round(renewed_by(&waiting));
+        let mut serving = Box::pin(async move {
+            let confirmed = round.await;
+            for waiter in waiting {
+                waiter.done.send(confirmed).ok();
+            }
+        });
+
+        // A round that one voter refused can wait for a silent one for seconds, if that voter seemed far away. Meanwhile
+        // a new round may succeed, for example because this node has been elected again.
+        if timeout(CONFIRM_TIMEOUT, &mut serving).await.is_err() {
+            spawn(serving);
         }
     }
 }
@@ -111,7 +126,7 @@ fn renewed_by(waiting: &[Waiter]) -> Option<Vec<SessionId>> {
 }
 
 impl Rounds {
-    async fn round(&self, renewed: Option<Vec<SessionId>>) -> Option<Term> {
+    async fn round(self: Arc<Self>, renewed: Option<Vec<SessionId>>) -> Option<Term> {
         // A leader that cannot commit must stop confirming, so that its followers elect another.
         if self.log.waits_for_disk() > self.time_limit {
             return None;
@@ -178,7 +193,25 @@ pub const ROUND_MAX: Duration = CONFIRM_TIMEOUT;
 mod tests {
     use std::collections::BTreeMap;
 
+    use tokio::time::{Instant, sleep};
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn overdue_round_still_serves_its_callers_but_does_not_hold_up_the_next() {
+        let ((confirmer, queue), began) = (Confirmer::queue(), Instant::now());
+        tokio::spawn(run(queue, move |_| async move {
+            let is_first = began.elapsed().is_zero();
+            sleep(if is_first { 10 * CONFIRM_TIMEOUT } else { Duration::ZERO }).await;
+            Some(Term(if is_first { 1 } else { 2 }))
+        }));
+        let call_after = async |delay| {
+            sleep(delay).await;
+            (confirmer.confirm().await, began.elapsed())
+        };
+        let (first, second) = tokio::join!(call_after(Duration::ZERO), call_after(CONFIRM_TIMEOUT / 2));
+        assert_eq!([first, second], [(Some(Term(1)), 10 * CONFIRM_TIMEOUT), (Some(Term(2)), CONFIRM_TIMEOUT)]);
+    }
 
     #[test]
     fn a_quorum_is_a_majority_of_every_set_of_voters() {
