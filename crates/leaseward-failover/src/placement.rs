@@ -310,10 +310,17 @@ impl Load {
 
     /// Returns whether a prerequisite of `dependent` has a machine, or is on its way to one that can take it.
     fn is_about_to_run(&self, state: &State, (name, server): Member<'_>, dependent: &ServerName) -> bool {
+        // A group needs its capacity for each attempt of a failing member.
+        let is_in_group = || state.group(name).iter().any(|(other, _)| *other == dependent);
         if server.is_staying() {
-            // A group needs its capacity for each attempt of a failing member.
-            return failure_of(state, name).is_none() || state.group(name).iter().any(|(other, _)| *other == dependent);
+            return failure_of(state, name).is_none() || is_in_group();
         }
+        // A member that fails beside its running group may need the dependent's machine for the whole group.
+        let has_failed = server.assignment().is_none() && last_failure(server).is_some();
+        if has_failed && home(state, name).is_some() && !is_in_group() {
+            return false;
+        }
+
         let next = match &server.placement {
             Placement::Assigned(at) if !matches!(at.status, ServerStatus::Stuck { .. }) => at.moving.as_ref(),
             Placement::Unplaced { next } => next.as_ref(),

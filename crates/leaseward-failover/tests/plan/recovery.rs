@@ -74,6 +74,28 @@ fn failover_target_of_a_waiting_member_does_not_decide_where_its_group_is_retrie
 }
 
 #[test]
+fn waiting_dependent_does_not_keep_a_group_where_its_prerequisite_fails() {
+    for cluster_budget in [RestartPolicy::default().cluster, 0] {
+        let world = &mut World::sized([2, 2, 2]);
+        world.add("cache", 0, 1, &["m1", "m2", "m3"]);
+        world.server("db", |spec| {
+            relate(spec, &[], Some("cache"));
+            spec.restart.cluster = cluster_budget;
+        });
+        world.server("web", |spec| {
+            relate(spec, &["db"], None);
+            spec.candidates = machines(&["m3", "m2"]);
+        });
+        world.converge();
+        world.close("m1");
+
+        let starts = run(world, 120, |name, machine| name == "db" && machine == "m2");
+        let placed = ["cache", "db", "web"].map(|name| world.machine_of(name));
+        assert_eq!(placed, ["m3", "m3", "m2"].map(|it| Some(it.to_owned())), "{starts:?}");
+    }
+}
+
+#[test]
 fn stored_limit_still_gives_up_and_a_new_default_restarts_nothing() {
     let world = &mut World::with_three_machines();
     world.server("kept", |spec| spec.restart.cluster = 6);
