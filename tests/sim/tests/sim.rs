@@ -161,6 +161,12 @@ mod heavy {
         work.push((3_078_937_000_398, "liveness"));
         // An instance mounts and never executes, and its successor takes the mount over.
         work.push((3_078_937_000_560, "liveness"));
+        // A waiting dependent has the only other machine for the group of its failing prerequisite.
+        work.push((4_100_000_000_510, "liveness"));
+        // A prerequisite starts again under its old token, after its dependent has restarted.
+        work.push((4_100_000_000_797, "liveness"));
+        // A leader is elected again while a confirmation round of its earlier term waits for a lost voter.
+        work.push((4_100_000_000_817, "liveness"));
         // Together with the seeds above, these inject every kind of fault.
         work.extend((2..=8).map(|seed| (seed, "chaos")));
         if is_slow_run() {

@@ -46,9 +46,12 @@ impl Checker {
     /// Checks the order of a start.
     pub(crate) fn check_start(&self, now: At, server: &ServerName, token: FencingToken) {
         let inner = self.lock();
+        // An agent that restarts may start an instance again, while the cluster still counts it as running.
+        let is_repeat = inner.started.get(server).is_some_and(|(started_token, _)| *started_token == token);
         let is_early = |(dependent, first): &&(ServerName, ServerName)| {
             dependent == server && !inner.started.contains_key(first)
                 || first == server
+                    && !is_repeat
                     && inner.started.get(dependent).is_some_and(|(started_token, _)| *started_token > token)
         };
         let early = inner.groups.after.iter().find(is_early).cloned();
