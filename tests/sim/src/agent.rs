@@ -102,6 +102,7 @@ async fn run(host: Arc<Host>, config: Config, checker: Checker) {
         agent.checker.agent_renews(&agent.host, keeper.session_status());
         agent.serve(&keeper, &std::mem::take(&mut adopted), &mut events).await;
         agent.checker.session_over(agent.host.now(), agent.host.name());
+        agent.checker.site(|site| site.known_since.remove(&agent.host.id()));
     }
 }
 
