@@ -167,6 +167,10 @@ mod heavy {
         work.push((4_100_000_000_797, "liveness"));
         // A leader is elected again while a confirmation round of its earlier term waits for a lost voter.
         work.push((4_100_000_000_817, "liveness"));
+        // A machine that has come back loses its session again, and is rightly fenced.
+        work.push((4_100_000_001_643, "liveness"));
+        // The leader's disk stalls for good during a purge of its log.
+        work.push((4_100_000_002_093, "liveness"));
         // Together with the seeds above, these inject every kind of fault.
         work.extend((2..=8).map(|seed| (seed, "chaos")));
         if is_slow_run() {

@@ -194,8 +194,7 @@ impl Elections {
     pub(crate) fn would_vote(&self, candidate: Option<NodeId>, term: u64, last: Option<LogPosition>) -> bool {
         // A vote needs the disk. A grant without it would let the other voters depose each other, each without asking
         // the other.
-        let waited = self.log.waits_for_disk().max(self.log.vote_wait_time());
-        if waited >= self.timing.election_min / 2 && !SafetyRule::StalledPreVote.is_disabled() {
+        if self.log.waits_for_disk() >= self.timing.election_min / 2 && !SafetyRule::StalledPreVote.is_disabled() {
             return false;
         }
         // A leader that cannot be called must not win the election that replaces it, unless no other node does.

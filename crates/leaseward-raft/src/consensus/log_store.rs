@@ -23,7 +23,6 @@ use openraft::{
     AnyError, ErrorSubject, ErrorVerb, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
 };
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use crate::codec;
 use crate::consensus::leader_contact::LastLeaderAck;
@@ -107,8 +106,6 @@ struct Index {
     cached: usize,
     appended: u64,
     next_stamp: u64,
-    /// When the write of a vote began, until it is durable.
-    voting_since: Option<Instant>,
 }
 
 /// Reads positions that are spread over a log.
@@ -169,7 +166,6 @@ impl LogStore {
             cached: 0,
             appended: 0,
             next_stamp: 1,
-            voting_since: None,
         };
         let (last_ack, sync) = Default::default();
         Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, last_ack, sync }
@@ -204,15 +200,10 @@ impl LogStore {
         index.vote.as_mut().filter(|vote| vote.node == node).is_some_and(|vote| std::mem::take(&mut vote.committed))
     }
 
-    /// Returns for how long entries have been waiting for the disk; zero if none wait.
+    /// Returns for how long a write has been waiting for the disk; zero if none waits.
     #[must_use]
     pub fn waits_for_disk(&self) -> Duration {
         self.sync.waited()
-    }
-
-    /// Returns for how long a vote has been waiting for the disk.
-    pub(crate) fn vote_wait_time(&self) -> Duration {
-        self.lock().voting_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub(crate) fn landmarks(&self) -> Landmarks {
@@ -327,10 +318,12 @@ impl LogStore {
     }
 
     async fn write_and_wait(&self, record: Record) -> io::Result<()> {
-        let (done, wait) = oneshot::channel();
+        let ((done, wait), sync) = (oneshot::channel(), self.sync.clone());
+        sync.begin_record();
         self.writer.write(
             vec![record],
             Box::new(move |outcome| {
+                sync.end_record();
                 done.send(outcome.map(drop)).ok();
             }),
         );
@@ -474,12 +467,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Rule R2: raise the promise first. Once the vote is on disk it may elect a new leader, and by then this node
         // must have stopped confirming the old one.
         self.promise.raise(vote);
-        self.lock().voting_since = Some(Instant::now());
         self.write_and_wait(Record::new(RecordKind::Vote, codec::encode(&vote)))
             .await
             .map_err(|error| failure(ErrorSubject::Vote, ErrorVerb::Write, &error))?;
-        let mut index = self.lock();
-        (index.vote, index.voting_since) = (Some(vote), None);
+        self.lock().vote = Some(vote);
         Ok(())
     }
 

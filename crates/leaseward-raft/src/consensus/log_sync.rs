@@ -7,7 +7,11 @@
 //!   network layer holds each follower's acknowledgement until [`LogSync::synced`].
 //! - A report is early only if this node would resign after a restart.
 //! - At most one append waits for the disk.
+//!
+//! The core also waits for the record of a vote, a truncation or a purge. Such a wait counts as a stall too, because no
+//! append begins meanwhile.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -39,6 +43,8 @@ struct Progress {
     has_failed: bool,
     /// The latest entry that began a term or changed the membership. The metrics may not show it yet.
     barrier: Option<LogPosition>,
+    /// When each of the other records that wait for the disk was queued, oldest first.
+    records: VecDeque<Instant>,
 }
 
 impl LogSync {
@@ -56,13 +62,23 @@ impl LogSync {
         let barrier = entries.iter().rfind(|entry| !matches!(entry.payload, Payload::Commands { .. }));
         let barrier = barrier.map(|entry| entry.position).or(self.progress.borrow().barrier);
         let (latest, unsynced) = (Some((last.position.index, Instant::now())), Some(first.position.index));
-        self.progress.send_replace(Progress { latest, unsynced, has_failed: false, barrier });
+        self.progress.send_modify(|now| (now.latest, now.unsynced, now.barrier) = (latest, unsynced, barrier));
         Ok(self.metrics.get().is_some_and(|metrics| may_overlap(&metrics.borrow(), last.position, barrier)))
     }
 
     /// Records the result of the registered append. A failed one never counts as durable.
     pub(crate) fn end(&self, is_durable: bool) {
         self.progress.send_modify(|now| if is_durable { now.unsynced = None } else { now.has_failed = true });
+    }
+
+    /// Registers a record other than an entry.
+    pub(crate) fn begin_record(&self) {
+        self.progress.send_modify(|now| now.records.push_back(Instant::now()));
+    }
+
+    /// Ends the wait of the oldest such record. The log writes them in order.
+    pub(crate) fn end_record(&self) {
+        self.progress.send_modify(|now| _ = now.records.pop_front());
     }
 
     /// Waits until the local disk has the appended entries up to `position`. Cancel safe.
@@ -72,7 +88,7 @@ impl LogSync {
         }
     }
 
-    /// Waits for the disk if an append has already waited for longer than `limit`. Cancel safe.
+    /// Waits for the disk if a write has already waited for longer than `limit`. Cancel safe.
     pub(crate) async fn unless_stalled(&self, limit: Duration) {
         if !SafetyRule::StalledSilence.is_disabled() {
             self.until(|now| now.waited() <= limit).await;
@@ -88,7 +104,7 @@ impl LogSync {
         self.progress.borrow().latest.map(|(_, at)| at)
     }
 
-    /// Returns for how long an append has been waiting for the disk.
+    /// Returns for how long the oldest write has been waiting for the disk.
     pub(crate) fn waited(&self) -> Duration {
         self.progress.borrow().waited()
     }
@@ -100,7 +116,8 @@ impl LogSync {
 
 impl Progress {
     fn waited(&self) -> Duration {
-        self.unsynced.and(self.latest).map_or(Duration::ZERO, |(_, at)| at.elapsed())
+        let append = self.unsynced.and(self.latest).map(|(_, at)| at);
+        append.iter().chain(self.records.front()).min().map_or(Duration::ZERO, Instant::elapsed)
     }
 }
 
@@ -141,6 +158,19 @@ mod tests {
         assert!(!overlaps(&[1, 2], 6, at(7), 5), "a membership change in progress");
         assert!(!overlaps(&[1, 2], 5, at(7), 6), "a change that the metrics do not show yet");
         assert!(!overlaps(&[1, 2], 5, LogPosition { term: 4, node: 2, index: 7 }, 5), "another leader's entry");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_record_that_waits_for_the_disk_is_a_stall_without_any_append() {
+        let (sync, limit) = (LogSync::default(), Duration::from_millis(100));
+        sync.begin_record();
+        tokio::time::sleep(2 * limit).await;
+        assert_eq!(sync.waited(), 2 * limit);
+
+        let mut send = std::pin::pin!(sync.unless_stalled(limit));
+        assert!(send.as_mut().now_or_never().is_none());
+        sync.end_record();
+        assert!(send.now_or_never().is_some());
     }
 
     #[tokio::test]

@@ -453,7 +453,7 @@ impl Forwarder {
     async fn disk_stalled(&self) {
         let timing = self.node.settings().timing;
         let log = self.view.log_store();
-        while self.view.core().is_none() || log.waits_for_disk().max(log.vote_wait_time()) < timing.election_max {
+        while self.view.core().is_none() || log.waits_for_disk() < timing.election_max {
             sleep(timing.heartbeat).await;
         }
     }

@@ -192,7 +192,7 @@ impl Health {
 
     pub(crate) fn stalled_disk(&self) -> Option<String> {
         let log = self.view.log_store();
-        let waited = self.disk.probe_wait_time().max(log.waits_for_disk()).max(log.vote_wait_time());
+        let waited = self.disk.probe_wait_time().max(log.waits_for_disk());
         (waited >= DISK_STALLED_AFTER).then(|| format!("a write has waited for {} s", waited.as_secs()))
     }
 
