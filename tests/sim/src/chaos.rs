@@ -346,7 +346,11 @@ impl Chaos {
     /// disks.
     fn replace(&mut self, harness: &mut Harness) {
         let (id, via) = (self.voter(harness), self.voter(harness));
-        if id != via && harness.all_voters_vote() {
+        // The leader reports a membership that may be on its own disk only.
+        let is_committed = harness.leader().and_then(|id| harness.replica(id)).is_some_and(|leader| {
+            leader.published().borrow().applied.membership.membership == leader.status().membership
+        });
+        if id != via && harness.all_voters_vote() && is_committed {
             count_fault(&harness.checker, "voters replaced");
             harness.replace(id, via);
         }
