@@ -242,12 +242,17 @@ fn power_cut(harness: &mut Harness) {
     harness.check_always_one(STAGED_BOUND);
 }
 
-/// The leader's process dies while its hook runs, and the hook's target comes back.
-fn orphaned_hook(harness: &mut Harness) {
+/// Cuts the power of the machine that has no voter, and waits until a slow fence hook runs against it.
+fn start_slow_hook(harness: &mut Harness) {
     define(harness, vec![with_disk(&[3])]);
     harness.checker.site(|site| site.hook_time = 6 * SECOND);
     harness.power_off(MEMBER);
     harness.until("the hook runs", 10 * SECOND, |harness| harness.checker.site(|site| !site.hooks.is_empty()));
+}
+
+/// The leader's process dies while its hook runs, and the hook's target comes back.
+fn orphaned_hook(harness: &mut Harness) {
+    start_slow_hook(harness);
     if let Some(leader) = harness.leader() {
         harness.crash(leader, false);
         harness.checker.site(|site| site.repaired.remove(&leader));
@@ -258,10 +263,7 @@ fn orphaned_hook(harness: &mut Harness) {
 
 /// The leader's disk stalls for good while its hook runs, and the hook's target comes back.
 fn stalled_fencer(harness: &mut Harness) {
-    define(harness, vec![with_disk(&[3])]);
-    harness.checker.site(|site| site.hook_time = 6 * SECOND);
-    harness.power_off(MEMBER);
-    harness.until("the hook runs", 10 * SECOND, |harness| harness.checker.site(|site| !site.hooks.is_empty()));
+    start_slow_hook(harness);
     if let Some(leader) = harness.leader() {
         harness.world.machines[leader].host.stall_disk(At::MAX);
     }
