@@ -178,6 +178,12 @@ impl Signer {
         for attribute in parsed.subject().iter_attributes() {
             let text = attribute.as_str().map_err(TlsError::unusable)?;
             let value = match attribute.attr_value().tag() {
+                // X.509 allows this character, but the DER writer panics on it.
+                Tag::PrintableString if text.contains('?') => {
+                    return Err(TlsError::unusable(
+                        "a CA whose subject has `?` in a PrintableString is not supported; encode the subject as UTF8String",
+                    ));
+                }
                 Tag::PrintableString => DnValue::PrintableString(text.try_into()?),
                 Tag::Ia5String => DnValue::Ia5String(text.try_into()?),
                 _ => text.into(),

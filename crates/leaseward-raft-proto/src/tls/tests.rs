@@ -110,3 +110,27 @@ fn ca_with_an_unsupported_subject_oid_is_refused() {
     let imported = Signer::import(to_pem([&der]).as_bytes(), ca.key.to_pem().as_bytes());
     assert!(imported.is_err_and(|error| error.why.contains("unsupported OID")));
 }
+
+#[test]
+fn ca_is_imported_or_refused_whatever_its_subject_contains() {
+    const UTF8: u8 = 0x0c;
+    const PRINTABLE: u8 = 0x13;
+    let ca = Signer::generate().unwrap();
+    let import = |tag: u8, byte: u8| {
+        let mut der = ca.authority().certificate.clone();
+        // Replaces the string type and the first character of the subject's CN.
+        let at = der.windows(9).rposition(|bytes| bytes == b"Leaseward").unwrap();
+        (der[at - 2], der[at]) = (tag, byte);
+        Signer::import(to_pem([&der]).as_bytes(), ca.key.to_pem().as_bytes())
+    };
+
+    // This range holds every string type.
+    for tag in UTF8..=0x1e {
+        for byte in 0..=u8::MAX {
+            let imported = import(tag, byte).is_ok();
+            assert!(imported || !(byte.is_ascii_alphanumeric() && [UTF8, PRINTABLE].contains(&tag)), "{tag} {byte}");
+        }
+    }
+    assert!(import(UTF8, b'?').is_ok());
+    assert!(import(PRINTABLE, b'?').is_err_and(|error| error.why.contains("UTF8String")));
+}
