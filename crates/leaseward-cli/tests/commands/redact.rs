@@ -37,8 +37,14 @@ pub(crate) fn prose(text: &str) -> String {
     for segment in text.split_inclusive(char::is_whitespace) {
         let word = segment.trim_end();
         let (core, end) = word.split_at(word.trim_end_matches([',', '.', ';', ')', '"', ':', '/']).len());
-        let shown =
-            if COUNTER_PREFIXES.contains(&before.as_str()) && is_number(core) { "<n>".into() } else { token(core) };
+        let shown = if COUNTER_PREFIXES.contains(&before.as_str()) && is_number(core) {
+            "<n>".into()
+        } else if out.ends_with("session expires in ") {
+            // A remaining time that falls on a whole second has another unit.
+            "<ms>".into()
+        } else {
+            token(core)
+        };
         out.push_str(&shown);
         out.push_str(end);
         out.push_str(&segment[word.len()..]);
