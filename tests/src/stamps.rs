@@ -12,6 +12,10 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
+/// The character that begins a stamp. SIGKILL can end a write at a page boundary, and the next writer then continues the
+/// same line, so a line break alone does not show where a stamp begins.
+pub const STAMP_START: char = '@';
+
 /// A tail of this size contains a complete stamp.
 const TAIL_BYTES: u64 = 256;
 
@@ -60,6 +64,11 @@ fn boot_ahead(offsets: &str) -> i64 {
     seconds * 1_000_000_000 + nanoseconds
 }
 
+/// Returns the stamps in `text`, except those whose write was cut short or is still in progress.
+fn complete_stamps(text: &str) -> impl DoubleEndedIterator<Item = &str> {
+    text.split(STAMP_START).filter_map(|stamp| stamp.strip_suffix('\n'))
+}
+
 impl Stamps {
     /// Returns the stamps in this file, which need not exist yet.
     #[must_use]
@@ -78,7 +87,7 @@ impl Stamps {
     pub fn instances(&self) -> Vec<Instance> {
         let text = fs::read_to_string(&self.path).unwrap_or_default();
         let mut instances: BTreeMap<(u64, u64), (Instance, Vec<u64>)> = BTreeMap::new();
-        for line in text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')) {
+        for line in complete_stamps(&text) {
             let fields: Vec<u64> = line.split(' ').map(|field| field.parse().expect("a whole stamp")).collect();
             let [at, token, pid, instance, machine] = fields[..] else { panic!("not a stamp: {line}") };
             let new = || (Instance { token, first: at, last: at, processes: 0, machine }, Vec::new());
@@ -119,7 +128,7 @@ impl Stamps {
         file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES))).ok()?;
         let mut text = String::new();
         file.read_to_string(&mut text).ok()?;
-        let line = text.strip_suffix('\n').unwrap_or_default().rsplit('\n').next()?;
+        let line = complete_stamps(&text).next_back()?;
         let mut fields = line.split(' ').map(|field| field.parse().ok());
         Some([fields.next()??, fields.next()??, fields.next()??, fields.next()??])
     }
@@ -174,7 +183,7 @@ mod tests {
     #[test]
     fn consecutive_instances_are_distinguished_by_token_and_start() {
         // The last line is still being written.
-        let (_dir, stamps) = stamps("10 7 2 10 1\n11 7 3 10 1\n12 7 2 10 1\n20 7 2 20 1\n30 9 2 30 1\n31 9");
+        let (_dir, stamps) = stamps("@10 7 2 10 1\n@11 7 3 10 1\n@12 7 2 10 1\n@20 7 2 20 1\n@30 9 2 30 1\n@31 9");
         let instances = stamps.exclusive();
         assert_eq!(instances[0], Instance { token: 7, first: 10, last: 12, processes: 2, machine: 1 });
         assert_eq!(
@@ -186,8 +195,21 @@ mod tests {
     }
 
     #[test]
+    fn stamp_that_a_kill_cut_short_is_skipped() {
+        let cut = "@11 7 2 10 27038";
+        for length in 1..=cut.len() {
+            let before = format!("@10 7 2 10 27038\n{}", &cut[..length]);
+            assert_eq!(stamps(&before).1.tail(), Some((7, 10)), "{before}");
+
+            let (_dir, stamps) = stamps(&format!("{before}@20 9 6 20 27035\n"));
+            let instances: Vec<_> = stamps.exclusive().iter().map(|life| (life.last, life.machine)).collect();
+            assert_eq!((instances, stamps.tail()), (vec![(10, 27038), (20, 27035)], Some((9, 20))), "{before}");
+        }
+    }
+
+    #[test]
     fn tail_is_the_newest_complete_stamp_until_cleared() {
-        let (_dir, stamps) = stamps("10 7 2 10 1\n11 9 3 11 1\n12 9 3 11 1\n");
+        let (_dir, stamps) = stamps("@10 7 2 10 1\n@11 9 3 11 1\n@12 9 3 11 1\n");
         assert_eq!(stamps.tail(), Some((9, 11)));
         assert!(stamps.age() > Some(Duration::from_millis(1)), "it was made when the machine was");
         stamps.clear();
@@ -205,18 +227,18 @@ mod tests {
 
     #[test]
     fn overlaps_are_counted() {
-        assert_eq!(stamps("10 7 2 10 1\n20 9 2 20 1\n21 7 3 10 1\n").1.overlaps(), 1);
+        assert_eq!(stamps("@10 7 2 10 1\n@20 9 2 20 1\n@21 7 3 10 1\n").1.overlaps(), 1);
     }
 
     #[test]
     #[should_panic(expected = "two at a time")]
     fn single_late_stamp_is_detected() {
-        stamps("10 7 2 10 1\n20 9 2 20 1\n21 7 3 10 1\n").1.exclusive();
+        stamps("@10 7 2 10 1\n@20 9 2 20 1\n@21 7 3 10 1\n").1.exclusive();
     }
 
     #[test]
     #[should_panic(expected = "a token got smaller")]
     fn token_regression_is_detected() {
-        stamps("10 9 2 10 1\n20 7 2 20 1\n").1.exclusive();
+        stamps("@10 9 2 10 1\n@20 7 2 20 1\n").1.exclusive();
     }
 }

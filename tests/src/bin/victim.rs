@@ -15,7 +15,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use leaseward_raft::runtime::clock::{ClockKind, read};
-use leaseward_tests::stamps::{boot_ns, machine_number};
+use leaseward_tests::stamps::{STAMP_START, boot_ns, machine_number};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// From one stamp to the next.
@@ -96,7 +96,7 @@ fn stamp(path: &str, args: &[&str]) -> ExitCode {
     }
     loop {
         let now = boot_ns();
-        let line = format!("{now} {token} {} {instance_start} {machine}\n", std::process::id());
+        let line = format!("{STAMP_START}{now} {token} {} {instance_start} {machine}\n", std::process::id());
         // One write of one line to the end: writers do not tear each other's.
         file.write_all(line.as_bytes()).expect("a stamp");
         if options.crash_if.as_deref().is_some_and(Path::exists) {
