@@ -3,6 +3,7 @@
 //!
 //! Invariants:
 //! - A call succeeds only if its key exists and is the oldest of the queue, at a revision after the call arrived.
+//! - The revision in a `Lock` response is one at which its key was the oldest, so it grows from holder to holder.
 //! - A call that is cancelled removes its key only while an older one exists. A retry on another node may already have
 //!   been told that it holds the lock.
 
@@ -178,9 +179,15 @@ async fn enter(call: &Call, name: &[u8], lease: i64, value: Option<kv::Bytes>) -
 
 /// Waits until the key is the first of its queue, and returns a revision at which it was.
 async fn wait(call: &Arc<Call>, entry: &QueueEntry) -> Result<i64> {
+    // The keys ahead may have left since the call entered. That revision then belongs to an earlier holder, and clients
+    // use the result as a fencing token.
     if key_ahead(call, entry).await?.is_none() {
-        return Ok(entry.entered);
+        let (state, own) = (call.node.state(), entry.clone());
+        if call.node.run(is_long(call, &entry.queue), move || entered_first(state.kv(), &own)).await? {
+            return Ok(entry.entered);
+        }
     }
+
     let mut waiter = Waiter { call: Arc::clone(call), entry: Some(entry.clone()) };
     tokio::select! {
         biased;
@@ -193,6 +200,11 @@ async fn wait(call: &Arc<Call>, entry: &QueueEntry) -> Result<i64> {
     call.node.catch_up().await?;
     let revision = call.node.state().kv().revision();
     key_ahead(call, entry).await.map(|_| revision)
+}
+
+/// Returns whether the key was first at the revision at which the call entered. False once that revision is compacted.
+fn entered_first(store: &KvStore, entry: &QueueEntry) -> bool {
+    store.scan(&entry.queue, entry.entered).is_ok_and(|mut keys| keys.all(|kv| kv.create_revision >= entry.created))
 }
 
 /// Watches only the key just ahead, so that an unlock wakes one waiter.
@@ -283,4 +295,40 @@ fn put(key: &kv::Bytes, value: kv::Bytes, lease: i64) -> Op {
 
 fn delete(key: &kv::Bytes) -> Op {
     Op::Delete(Delete { keys: KeyRange::one(key.clone()), prev_kv: false })
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_state::{ClusterMillis, Command, Entry, Revision, State, Term, UnixMillis, feature};
+
+    use super::*;
+
+    fn apply(state: &mut State, command: Command) {
+        let (revision, request) = (Revision(state.revision().0 + 1), command.into());
+        state.apply(&Entry { revision, term: Term(1), at: UnixMillis(1), elapsed: ClusterMillis(0), request });
+    }
+
+    fn enqueue(state: &mut State, key: &str) -> QueueEntry {
+        let key = kv::Bytes::from(key);
+        apply(state, KvCommand::Txn(put(&key, kv::Bytes::default(), 0).into()).into());
+        let created = state.kv().revision();
+        QueueEntry { queue: queue_of(b"q"), key, lease: 0, created, entered: created }
+    }
+
+    #[test]
+    fn waiter_did_not_enter_first_even_after_the_holder_has_left() {
+        let mut state = State::default();
+        apply(&mut state, Command::RaiseFeatureLevel { to: feature::KEYS, term: Term(1) });
+        let (holder, waiter) = (enqueue(&mut state, "q/a"), enqueue(&mut state, "q/b"));
+        assert!(entered_first(state.kv(), &holder));
+
+        apply(&mut state, KvCommand::Txn(delete(&holder.key).into()).into());
+        let revision = state.kv().revision();
+        assert!(!entered_first(state.kv(), &waiter));
+        // A retry finds the same key, which is now first.
+        assert!(entered_first(state.kv(), &QueueEntry { entered: revision, ..waiter.clone() }));
+
+        apply(&mut state, KvCommand::Compact { revision }.into());
+        assert!(!entered_first(state.kv(), &waiter));
+    }
 }
