@@ -80,7 +80,7 @@ impl Site {
         line
     }
 
-    /// Enrols a machine through `n1`, starts it, and waits until it uses its certificate.
+    /// Enrols a machine through `n1`, starts it, and waits until it uses its certificate and has opened its session.
     pub async fn join(&mut self, name: &str, role: &str) {
         self.join_with(name, role, "").await;
     }
@@ -93,6 +93,10 @@ impl Site {
         ));
         self.start(name);
         self.until(&format!("leaseward cert ls | grep '^{name} .* valid'")).await;
+        // The cluster knows a machine only from its first session, which may open later. A witness has none.
+        if role != "witness" {
+            self.until(&format!("leaseward machine get {name}")).await;
+        }
     }
 
     /// Writes the settings of a voter that joins these machines. `more` continues the `[cluster]` section.
