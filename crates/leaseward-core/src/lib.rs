@@ -31,6 +31,8 @@ pub mod types;
 mod config;
 #[cfg(feature = "config")]
 mod fetch;
+#[cfg(feature = "config")]
+mod last_warning;
 
 #[cfg(feature = "server")]
 pub mod agent;

@@ -78,9 +78,10 @@ async fn renewal_and_rotation_under_load_lose_no_lease_and_restart_no_server() {
 async fn old_certificates_renew_themselves_and_only_an_expired_member_needs_a_token() {
     let mut site = Site::new();
     site.init("").await;
-    site.join("m1", "member").await;
-    site.join("m2", "member").await;
-    for (name, days) in [("n1", 100), ("m1", 21), ("m2", 31)] {
+    for name in ["m1", "m2", "m3"] {
+        site.join(name, "member").await;
+    }
+    for (name, days) in [("n1", 100), ("m1", 21), ("m2", 31), ("m3", 31)] {
         site.kill(name);
         let files = TlsFiles::in_dir(site.path(name).join("tls"));
         let own = Tls::open(files.clone(), false).unwrap().enrolled().unwrap();
@@ -88,7 +89,9 @@ async fn old_certificates_renew_themselves_and_only_an_expired_member_needs_a_to
         let (it, issued) = (&own.certificate, wall_millis() - days * 86_400_000);
         files.save_certificate(&ca.issue(&own.trust, &it.subject, &it.public_key, &it.hosts, issued).unwrap()).unwrap();
     }
-    ["n1", "m1", "m2"].iter().for_each(|name| site.start(name));
+    // m2 tries to resume its session, and m3 to open a new one.
+    site.works("rm m3/agent/session.json");
+    ["n1", "m1", "m2", "m3"].iter().for_each(|name| site.start(name));
     site.until("grep 'certificate renewed' log/m1; grep 'LW0421.*refuses this machine' log/m2").await;
     let repair = "grep 'token create m2 --join --replace'";
     site.until(&format!("{repair} log/m2")).await;
@@ -100,6 +103,10 @@ async fn old_certificates_renew_themselves_and_only_an_expired_member_needs_a_to
     site.works("leaseward token ls --join | grep '^m2 .* member'");
     site.works("leaseward config put app a --text back --no-wait");
     site.until("grep back m1/agent/config/app/a; grep back m2/agent/config/app/a").await;
+
+    // m3 has retried every second for a TTL. A line for each attempt would bury the repair.
+    let warnings: u32 = site.works("grep -c 'cannot open a session.*LW0421' log/m3").parse().unwrap();
+    assert!(warnings <= 3, "{warnings} warnings");
 }
 
 #[tokio::test]

@@ -15,7 +15,9 @@ use super::identity::identify;
 use crate::client::Client;
 use crate::client::clock::Moment;
 use crate::client::keepalive::{Keeper, KeeperOptions};
+use crate::client::negotiate::unexpected;
 use crate::error::Error;
+use crate::last_warning::LastWarning;
 use crate::limits::resume_timeout;
 
 /// The first and the longest pause between attempts. The pause grows because each attempt is a log entry, and a machine
@@ -61,7 +63,7 @@ pub(crate) async fn open(
     refused: impl Fn(bool),
 ) -> (SessionId, Moment) {
     let (sent, began) = (Moment::now(), Instant::now());
-    let (mut pause, mut last_logged, mut identified) = (RETRY_AFTER, None, None::<Instant>);
+    let (mut pause, mut last_warning, mut identified) = (RETRY_AFTER, LastWarning::default(), None::<Instant>);
 
     loop {
         let attempt = async {
@@ -76,21 +78,19 @@ pub(crate) async fn open(
         let response = attempt.await;
         refused(matches!(response, Err(Error::Refused(_))));
 
-        let is_outage =
-            response.as_ref().is_err_and(|error| !matches!(error, Error::Refused(_)) && error.is_retryable());
-        let why = match response {
+        let error = match response {
             Ok(Reply::Session(session)) => return (session, sent),
-            Ok(other) => format!("unexpected response: {other:?}"),
-            Err(error) => error.to_string(),
+            Ok(other) => unexpected(&other),
+            Err(error) => error,
         };
 
-        // An outage has many texts, and a short one is part of every start.
-        let cause = Some((!is_outage).then(|| why.clone()));
-        if last_logged == cause || is_outage && began.elapsed() < UNREACHABLE_WARNED_AFTER {
-            debug!(why, "still cannot open a session; retrying");
-        } else {
+        // A short outage is part of every start.
+        let (why, is_expected) =
+            (error.to_string(), error.is_retryable() && began.elapsed() < UNREACHABLE_WARNED_AFTER);
+        if !is_expected && last_warning.update(&error) {
             warn!(why, "cannot open a session; retrying");
-            last_logged = cause;
+        } else {
+            debug!(why, "still cannot open a session; retrying");
         }
 
         sleep(pause).await;

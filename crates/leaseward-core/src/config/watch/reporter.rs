@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::client::clock::Moment;
 use crate::client::keepalive::Keeper;
 use crate::error::{Error, Result};
+use crate::last_warning::LastWarning;
 use crate::limits::{CONFIG_RETRY, PROGRAM_TTL, WRITE_WITHIN};
 
 /// The report to send, with a sequence number that starts at 1.
@@ -113,6 +114,7 @@ async fn keep_reporting(
 ) {
     let closing = client.closing();
     let _reporting = client.work_guard();
+    let mut last_warning = LastWarning::default();
     loop {
         // Rule R1: validity counts from before the request is sent.
         let sent = Moment::now();
@@ -123,6 +125,7 @@ async fn keep_reporting(
 
         match opened {
             Ok(session) => {
+                last_warning = LastWarning::default();
                 let keeper = Keeper::start(client.clone(), session, PROGRAM_TTL, sent);
                 let ended = closing.run_until_cancelled(report_in_session(&client, &keeper, &mut pending, &acks)).await;
                 if matches!(ended, None | Some(Ended::Closed)) {
@@ -133,7 +136,7 @@ async fn keep_reporting(
                 debug!(%session, "config watch session ended; opening a new one");
             }
             Err(error) => {
-                if error.is_retryable() {
+                if error.is_retryable() || !last_warning.update(&error) {
                     debug!(%error, "failed to open a session for config status reports; retrying");
                 } else {
                     warn!(%error, "failed to open a session for config status reports; retrying");

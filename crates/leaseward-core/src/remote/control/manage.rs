@@ -31,6 +31,7 @@ use crate::client::clock::Moment;
 use crate::client::keepalive::{Keeper, KeeperOptions, SessionStatus};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
+use crate::last_warning::LastWarning;
 use crate::limits::REPORTS_WAITING_MAX;
 use crate::remote::MANAGER_LABEL;
 use crate::remote::control::ControlConfig;
@@ -100,6 +101,7 @@ impl Manager {
     async fn serve_under_lease(&mut self, stop: &CancellationToken) {
         // The manager lease expires before the session, so that a successor can still resume the session after a crash.
         let ttl = self.config.ttl / 2;
+        let mut last_warning = LastWarning::default();
         while !stop.is_cancelled() {
             let name = format!("remote/{}", self.config.machine);
             let acquired = async {
@@ -117,6 +119,7 @@ impl Manager {
 
             match lease {
                 Ok(lease) => {
+                    last_warning = LastWarning::default();
                     tokio::select! {
                         lost = lease.lost() => {
                             warn!(
@@ -132,9 +135,10 @@ impl Manager {
                         debug!(%error, "failed to release the manager lease; it will expire");
                     }
                 }
-                Err(error) => {
+                Err(error) if last_warning.update(&error) => {
                     warn!(machine = %self.config.machine, %error, "failed to acquire the manager lease; retrying");
                 }
+                Err(error) => debug!(%error, "still cannot acquire the manager lease; retrying"),
             }
 
             tokio::select! {
@@ -223,6 +227,7 @@ impl Manager {
 
         // Rule R1: validity counts from the first attempt, which may have opened the session.
         let sent = Moment::now();
+        let mut last_warning = LastWarning::default();
         loop {
             let (machine, incarnation, profile) = (self.config.machine.clone(), incarnation.clone(), profile.clone());
             // The machine is not swept: each remaining server is found through its own kill order.
@@ -244,7 +249,8 @@ impl Manager {
                     return (Keeper::start_with(options, self.client.clone(), session, self.config.ttl, sent), None);
                 }
                 Ok(other) => warn!(?other, "unexpected response while opening a session"),
-                Err(error) => warn!(%error, "cannot open a session; retrying"),
+                Err(error) if last_warning.update(&error) => warn!(%error, "cannot open a session; retrying"),
+                Err(error) => debug!(%error, "still cannot open a session; retrying"),
             }
             sleep(RETRY_AFTER).await;
         }
