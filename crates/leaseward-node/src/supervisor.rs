@@ -185,6 +185,14 @@ pub enum NodeEventKind {
         /// Why the step fails.
         why: String,
     },
+    /// The server cannot be ended, and only a reset of the machine is sure to help. Emitted when that begins, and again
+    /// when the cause changes. Any later event of the instance means that it is over.
+    NeedsReset {
+        /// `ServerStatus::KILL_STEP` or `ServerStatus::DEAD_STORAGE_STEP`.
+        step: &'static str,
+        /// The process that cannot be killed, or the users of the file system that cannot be released.
+        why: String,
+    },
     /// Every process has exited. Unless the server restarts in place, its resources are released too.
     Exited {
         /// The exit status of the main process.

@@ -87,6 +87,7 @@ pub(crate) async fn event_summaries(events: &mut Receiver<NodeEvent>, last: &str
             NodeEventKind::DeadlinePassed { .. } => "deadline passed".to_owned(),
             NodeEventKind::HookFailed { step, outcome, .. } => format!("{} {outcome}", step.name()),
             NodeEventKind::Stuck { step, .. } => format!("stuck at {}", step.name()),
+            NodeEventKind::NeedsReset { step, .. } => format!("needs a reset: {step}"),
             other => panic!("{other:?}"),
         };
         summaries.push(format!("{attempt}: {summary}"));

@@ -166,7 +166,8 @@ impl Server<'_> {
 
     pub(super) fn on_event(&mut self, machine: &MachineName, event: ServerEvent) {
         let NodeEvent { token, what: kind, .. } = &event.event;
-        self.record.trouble.stuck = matches!(kind, NodeEventKind::Stuck { .. }).then_some(*token);
+        self.record.trouble.stuck =
+            matches!(kind, NodeEventKind::Stuck { .. } | NodeEventKind::NeedsReset { .. }).then_some(*token);
         // Events arrive in order, so the stopped run has exited by now. The new one may exit before its start returns.
         if matches!((kind, &self.record.phase), (NodeEventKind::Started { .. }, Phase::Starting(..))) {
             self.record.stopped = None;
@@ -193,7 +194,7 @@ impl Server<'_> {
         let cause = match &kind {
             NodeEventKind::Unhealthy { why } | NodeEventKind::Failed { why } => trouble.cause.replace(why.clone()),
             NodeEventKind::HookFailed { step, why, .. } => trouble.cause.replace(format!("{}: {why}", step.name())),
-            NodeEventKind::Stuck { .. } => None,
+            NodeEventKind::Stuck { .. } | NodeEventKind::NeedsReset { .. } => None,
             _ => trouble.cause.take(),
         };
         let asks_for_retry = matches!(kind, NodeEventKind::HookFailed { outcome: HookOutcome::TryLater, .. });
@@ -245,6 +246,10 @@ impl Server<'_> {
             NodeEventKind::Stuck { step, why } => {
                 warn!(%server, %token, step = step.name(), why, "server is dead, but releasing its resources failed");
                 status(ServerStatus::Stuck { step: step.name().to_owned(), why })
+            }
+            NodeEventKind::NeedsReset { step, why } => {
+                warn!(%server, %token, step, why, "cannot end the server; the machine may have to be reset");
+                status(ServerStatus::Stuck { step: step.to_owned(), why })
             }
             other => return debug!(%server, ?other, "nothing to report"),
         };
