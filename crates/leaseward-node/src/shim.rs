@@ -5,7 +5,7 @@
 //! - The timer is armed before the first fork and only moves forward.
 //! - The shim outlives the agent and does not depend on it.
 //! - The kernel kills the server, so the shim may be stopped, starved or killed at any instruction. The
-//!   exceptions are fence level F0 and systemd units, which the modules `unfenced` and `unit` describe.
+//!   exceptions are fence level F0, systemd units and OCF agents on the host: see `unfenced`, `unit` and `ocf`.
 //!
 //! Keep the shim minimal: restarts, health checks and policy belong to the supervisor.
 
@@ -25,6 +25,7 @@ pub(crate) mod protocol;
 mod reaper;
 mod serve;
 mod start;
+mod systemctl;
 mod timer;
 pub(crate) mod unfenced;
 mod unit;

@@ -1,5 +1,7 @@
 //! OCF resources, with the agents of Debian's `resource-agents` package.
 
+mod host;
+
 use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 use leaseward_tests::{free_port, is_root};
@@ -34,6 +36,9 @@ async fn a_daemon_of_anything_is_monitored_and_never_outlives_its_lease() {
     event(&site, "s", "OCF monitor failed with exit 1").await;
     site.until("test $(wc -l <starts) = 2 && leaseward server ls | grep -w running").await;
     site.kill("m2");
+    site.until("flock -n lock true").await;
+    // A resource can be more than its daemon, so the failover waits for a proof.
+    site.until("leaseward machine confirm-dead m2 --confirm m2").await;
     site.until("test $(wc -l <starts) = 3").await;
     site.works("test ! -e twice");
 }
@@ -87,7 +92,9 @@ async fn exit_codes_and_timeouts_follow_the_ocf_api() {
     // The lease is held until `stop` succeeds.
     site.works("leaseward --no-wait server stop s; leaseward wait server/s=stuck");
     site.works("echo : >stop; leaseward wait server/s=stopped");
-    assert_eq!(site.works("uniq calls"), "start s 60000 0\nmonitor s 20000 10000\nstop s 30000 0");
+    // After a failed retry, a probe tells whether the resource is still active.
+    let calls = "start s 60000 0\nmonitor s 20000 10000\nstop s 30000 0\nmonitor s 30000 0";
+    assert_eq!(site.works("uniq calls | head -4"), calls);
 
     site.works("echo 'sleep 600' >start");
     apply_until(&site, "slow", &format!("start_timeout = '1s'\n{spec}"), "waiting for the OCF start action").await;

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 
 use nix::sys::signal::SigSet;
 
-use crate::hook;
 use crate::os::{kernel, log_pipe};
 use crate::shim::protocol::{COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Reply, Work};
 use crate::shim::{Channel, label, ocf, serve, unfenced, unit};
+use crate::{feeder, hook};
 
 /// Runs a shim without its kernel timer, so that only its own loop enforces the deadline. It exists to show that the
 /// attack tests detect a missing timer.
@@ -22,16 +22,20 @@ const MUTANT: &str = "--mutant-without-kernel-timer";
 /// descriptor. `arguments` are those after the word `shim`. The order arrives on standard input, which must be a UNIX
 /// socket. A shim that is started by hand prints an error and exits.
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
-    match run(arguments) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => {
-            eprintln!("shim: {reason}");
-            ExitCode::FAILURE
+    let ended = prepare(&arguments).and_then(|()| match &arguments[..] {
+        [role, record, options @ ..] if role == ocf::cleanup::CLEANUP_ROLE => {
+            ocf::cleanup::clean_up(record.as_ref(), options)
         }
-    }
+        _ => run(arguments).map(|()| ExitCode::SUCCESS),
+    });
+    ended.unwrap_or_else(|reason| {
+        eprintln!("shim: {reason}");
+        ExitCode::FAILURE
+    })
 }
 
-fn run(arguments: Vec<OsString>) -> Result<(), String> {
+/// Frees the process of the descriptors and signal settings that it has inherited.
+fn prepare(arguments: &[OsString]) -> Result<(), String> {
     let threads = std::fs::read_dir("/proc/self/task").map_err(|e| format!("count threads: {e}"))?.count();
     if threads != 1 {
         return Err(format!("the process must be single-threaded, but has {threads} threads"));
@@ -43,8 +47,10 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
 
     // Block every signal; the shim reads those it needs from a signalfd. SIGKILL, which the timer sends, cannot be
     // blocked.
-    SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
+    SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))
+}
 
+fn run(arguments: Vec<OsString>) -> Result<(), String> {
     // The same executable serves several helper roles. None of them reads an order.
     if arguments.first().is_some_and(|first| first == hook::HOOK_GUARD_ROLE) {
         return hook::guard();
@@ -52,10 +58,10 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     if arguments.first().is_some_and(|first| first == log_pipe::LOG_WRITER_ROLE) {
         return log_pipe::serve(None).map_err(|e| format!("copy output to the log: {e}"));
     }
-    if let [role, record, options @ ..] = &arguments[..]
-        && role == ocf::CLEANUP_ROLE
+    if let [role, run_dir] = &arguments[..]
+        && role == feeder::ROLE
     {
-        return ocf::clean_up(record.as_ref(), options);
+        return feeder::serve(run_dir.as_ref());
     }
     if let [role, lease] = &arguments[..]
         && role == unit::fence::LEASE_HOLDER_ROLE

@@ -82,6 +82,11 @@ impl Job {
         Ok(job)
     }
 
+    /// Sets a variable, unless it has a value.
+    pub(super) fn set_default(&mut self, name: &str, value: &str) {
+        self.environment.entry(name.into()).or_insert_with(|| value.into());
+    }
+
     /// Returns the same context for a program that the server's variables must not affect.
     pub(super) fn without_variables(&self) -> Self {
         Self { environment: BTreeMap::new(), ..self.clone() }

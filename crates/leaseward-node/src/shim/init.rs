@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::exec::{silence_stdin, silence_stdout};
 use super::protocol::{GO, StartFailure};
 use super::reaper::{Reaper, Workload};
+use super::systemctl::Relay;
 use super::{daemon, isolate, leftovers, ocf, unfenced, unit};
 use crate::os::family;
 
@@ -53,22 +54,26 @@ pub(super) fn run(link: &OwnedFd, server: &Workload<'_>, lock_memory: bool) -> i
         super::lock_memory(true);
     }
     let host_id = family::own_id();
-    if let Err(error) = isolate::mount_proc() {
+    let mounted = isolate::mount_proc();
+    if let Err(error) = mounted {
         eprintln!("cannot mount a private /proc; the server sees the host's: {error}");
     }
+    let relay = host_id.filter(|_| mounted.is_ok() && server.files.is_none()).and_then(Relay::install);
     if let (None, Some(id)) = (server.spec(), host_id) {
         isolate::set_next_pid(id);
     }
-    supervise(link, server, &SigSet::from(Signal::SIGCHLD))
+    supervise(link, server, &SigSet::from(Signal::SIGCHLD), relay)
 }
 
-/// Runs init without a PID namespace; returns its exit code once it has no descendants.
-pub(super) fn run_unfenced(link: &OwnedFd, server: &Workload<'_>) -> i32 {
+/// Runs init without a PID namespace; returns its exit code once it has no descendants. Unless init `adopts_orphans`,
+/// daemons are not among them.
+pub(super) fn run_unfenced(link: &OwnedFd, server: &Workload<'_>, adopts_orphans: bool) -> i32 {
     let _ = rustix::thread::set_name(c"leaseward-init");
     // The closed link reports the shim's death. SIGCONT lets a stopped init see it.
-    let prepared = prctl::set_child_subreaper(true).and_then(|()| prctl::set_pdeathsig(Some(Signal::SIGCONT)));
+    let prepared =
+        prctl::set_child_subreaper(adopts_orphans).and_then(|()| prctl::set_pdeathsig(Some(Signal::SIGCONT)));
     let code = match prepared.is_ok() && wait_for_go(link) {
-        true => supervise(link, server, &(Signal::SIGCHLD | Signal::SIGUSR1)),
+        true => supervise(link, server, &(Signal::SIGCHLD | Signal::SIGUSR1), None),
         false => 1,
     };
     unfenced::kill_descendants(server.files);
@@ -81,15 +86,16 @@ pub(super) fn run_unit(link: &OwnedFd, server: &Workload<'_>) -> i32 {
     let prepared = prctl::set_child_subreaper(true).and_then(|()| prctl::set_pdeathsig(Some(Signal::SIGKILL)));
     // On a machine of fence level F0, the agent kills init with SIGUSR1.
     if prepared.is_ok() && wait_for_go(link) {
-        supervise(link, server, &(Signal::SIGCHLD | Signal::SIGUSR1))
+        supervise(link, server, &(Signal::SIGCHLD | Signal::SIGUSR1), None)
     } else {
         1
     }
 }
 
 /// Starts the server. Returns when it exits, the shim dies, or SIGUSR1 is among `signals` and arrives.
-fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
+fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet, relay: Option<Relay>) -> i32 {
     let Ok(mut reaper) = Reaper::new(link, server, signals) else { return 1 };
+    reaper.relay = relay;
     let announce = || report(link, &Report::Here);
     let kind = server.spec().map(|spec| spec.options().kind).unwrap_or_default();
     let first = match kind.has_command() {

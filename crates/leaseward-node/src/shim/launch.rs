@@ -217,6 +217,10 @@ async fn await_start(
         .map_err(|error| LaunchFailure::Gone(format!("send the start request to the shim: {error}")))?;
     match lines.read().await {
         Ok(Reply::Started(status)) => {
+            // The shim also creates no namespace for an OCF agent that needs the host.
+            let unfenced = unfenced
+                || matches!(&order.work, Work::Server { run_dir, .. }
+                    if Files::new(run_dir, &order.server).unfenced().exists());
             Running::new(status, lines, unfenced).map_err(|reason| LaunchFailure::Failed(reason.into()))
         }
         Ok(Reply::Failed(reason)) => Err(LaunchFailure::Failed(reason)),

@@ -1,36 +1,57 @@
-//! Runs an OCF resource agent inside the fence, by version 1.1 of the OCF resource agent API.
+//! Runs an OCF resource agent, by version 1.1 of the OCF resource agent API.
 //!
-//! Init runs `start` and `stop`. The supervisor runs `monitor` as the health check.
+//! Init runs `start` and `stop`. The supervisor runs `monitor` as the health check. [`site`] says where they run.
 //!
 //! Invariants:
 //! - `<server>.ocf` exists from before `start` until `stop` succeeds. A resource can be more than processes, so the
 //!   server is not reported as stopped while the file exists.
-//! - Above fence level F0, no action runs in the host's PID namespace, where the PID file would name another process.
+//! - All actions of a run take place at one [`Site`].
+
+pub(super) mod cleanup;
+pub(super) mod site;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
-use std::path::Path;
 use std::time::Duration;
 
 use leaseward_state::server::{Exit, OcfResource, ServerKind, ServerSpec};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use rustix::process::{WaitOptions, wait};
+use serde::{Deserialize, Serialize};
 
+pub(crate) use self::cleanup::cleanup_command;
+use self::site::{Mark, Site, kill_marked};
 use super::context::Exec;
 use super::exec::Job;
-use super::isolate::{self, Maps};
 use super::protocol::{Order, Work};
-use super::reaper::{Event, Killed, Reaper, exit_of, in_child};
-use super::{launch, unfenced};
+use super::reaper::{Event, Killed, Reaper, in_child};
+use super::{leftovers, unfenced};
 use crate::files;
-use crate::os::kernel;
 
-/// The shim's first argument for the role of [`clean_up`].
-pub(super) const CLEANUP_ROLE: &str = "--ocf-stop";
+/// The content of `<server>.ocf`. Either part can be read from it alone.
+#[derive(Serialize)]
+struct Record<'a> {
+    #[serde(flatten)]
+    order: &'a Order,
+    #[serde(flatten)]
+    progress: Progress,
+}
 
-/// The option for [`Cleanup::AfterReboot`].
-const PROBE_FIRST: &str = "--probe-first";
+/// What the [`cleanup`] must know about a run.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Progress {
+    /// `None` in a record of release 0.1.2.
+    site: Option<Site>,
+    /// Whether the processes that `start` has left must stay.
+    keeps_daemons: bool,
+}
+
+impl Progress {
+    /// Returns the marks of the processes that a kill must end.
+    fn marks(self) -> &'static [Mark] {
+        if self.keeps_daemons { &[Mark::Run] } else { &[Mark::Run, Mark::Start] }
+    }
+}
 
 /// Why a resource was not stopped by its own run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,15 +136,28 @@ fn spawn(order: &Order, job: &Job, name: &str) -> Result<Pid, String> {
     let timeout = Duration::from_millis(if name == "start" { spec.start_timeout_ms } else { spec.stop_grace_ms });
     let mut command = action(&order.server, spec, name, timeout).ok_or("not an OCF resource")?;
     command.variables.insert("OCF_RESKEY_CRM_meta_interval".to_owned(), "0".to_owned());
+    command.variables.extend((name == "start").then(|| Mark::Start.variable(order)));
     Ok(job.with_command(&command.argv, command.variables)?.start(|| ())?)
 }
 
 /// Runs `start`, waits for the stop request, and runs `stop`. The supervisor and the shim enforce the timeouts.
 pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
-    let record = reaper.server.files.ok_or(Killed)?.ocf();
+    let order = reaper.server.order;
+    let mut progress = Progress { site: Some(Site::of(order)), keeps_daemons: false };
+    let ended = start_and_stop(reaper, &mut progress);
+    if ended.is_err() && progress.site == Some(Site::Storage) {
+        // The agent may be dead, and an action must not outlive the lease.
+        let _ = kill_marked(order, progress.marks());
+    }
+    ended
+}
+
+fn start_and_stop(reaper: &mut Reaper<'_>, progress: &mut Progress) -> Result<Exit, Killed> {
+    let (order, record) = (reaper.server.order, reaper.server.files.ok_or(Killed)?.ocf());
+    let site = Site::of(order);
 
     // A resource can survive a power cut, so its record must too.
-    if let Err(error) = files::write_durably(&record, reaper.server.order) {
+    if let Err(error) = files::write_durably(&record, &Record { order, progress: *progress }) {
         reaper.explain(format!("write {}: {error}", record.display()), false);
         return Ok(Exit::Code(1));
     }
@@ -133,6 +167,21 @@ pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
         return Ok(NOT_INSTALLED);
     };
 
+    if matches!(started, Exit::Signal(_)) {
+        // If a process remains, so does the record, and the cleanup tries again.
+        if site != Site::Fence && kill_marked(order, &[Mark::Start]).is_err() {
+            return Ok(started);
+        }
+    } else if site == Site::Storage {
+        progress.keeps_daemons = true;
+        // The new file is synced before it replaces the record, which a power cut could otherwise empty.
+        let new = record.with_added_extension("started");
+        let replace = || {
+            files::write_durably(&new, &Record { order, progress: *progress })?;
+            std::fs::rename(&new, &record)
+        };
+        in_child(|| _ = replace());
+    }
     if is_running(started) {
         reaper.serve_until_stopped()?;
     }
@@ -143,6 +192,11 @@ pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
     let is_rejected = is_permanent(started)
         && stopped.is_some_and(is_permanent)
         && run(reaper, "monitor")?.is_some_and(|exit| exit == NOT_RUNNING || exit == started);
+    if site == Site::Host {
+        // No namespace ends these processes, so the record must outlive them.
+        leftovers::end(reaper, drop)?;
+        unfenced::kill_descendants(None);
+    }
     if stopped.is_some_and(is_stopped) || is_rejected {
         remove_record();
     }
@@ -171,58 +225,4 @@ fn run(reaper: &mut Reaper<'_>, name: &str) -> Result<Option<Exit>, Killed> {
             _ => {}
         }
     }
-}
-
-/// Returns the command line that runs [`clean_up`].
-pub(crate) fn cleanup_command(shim: &launch::Program, record: &Path, cleanup: Cleanup) -> Vec<String> {
-    let mut argv = vec![shim.exe.display().to_string()];
-    argv.extend(shim.arguments.iter().map(|argument| argument.display().to_string()));
-    argv.extend([CLEANUP_ROLE.to_owned(), record.display().to_string()]);
-    argv.extend((cleanup == Cleanup::AfterReboot).then(|| PROBE_FIRST.to_owned()));
-    argv.extend(shim.unfenced.then(|| unfenced::OPTION.to_owned()));
-    argv
-}
-
-/// Runs `stop` in an empty PID namespace, after the resource's processes were killed. Success removes the record.
-pub(super) fn clean_up(record: &Path, options: &[OsString]) -> Result<(), String> {
-    let [unfenced, probe_first] =
-        [unfenced::OPTION, PROBE_FIRST].map(|name| options.iter().any(|option| option == name));
-    let order: Order = files::read(record).map_err(|e| format!("read {}: {e}", record.display()))?;
-    let mut job = Job::from_order(&order, Vec::new())?;
-    job.cgroup_procs = None;
-    if !unfenced {
-        isolate::enter(&Maps::current()).map_err(|e| format!("make a PID namespace: {e}"))?;
-    }
-
-    let init = kernel::fork(|| {
-        let _ = nix::sys::prctl::set_pdeathsig(Some(Signal::SIGKILL));
-        if !unfenced {
-            let _ = isolate::mount_proc();
-            // Keeps the action's own processes away from the low ID in the stale PID file.
-            let _ = std::fs::write("/proc/sys/kernel/ns_last_pid", "30000");
-        }
-        if probe_first && spawn(&order, &job, "monitor").map(reap_until) == Ok(NOT_RUNNING) {
-            return 0;
-        }
-        match spawn(&order, &job, "stop").map(reap_until) {
-            Ok(exit) if is_stopped(exit) => return 0,
-            Ok(exit) => eprintln!("{}", describe("stop", exit)),
-            Err(reason) => eprintln!("{reason}"),
-        }
-        1
-    });
-
-    match reap_until(Pid::from_raw(init.map_err(|e| format!("fork: {e}"))?)) {
-        Exit::Code(0) => std::fs::remove_file(record).map_err(|e| format!("remove {}: {e}", record.display())),
-        _ => Err("the resource may still be active".to_owned()),
-    }
-}
-
-fn reap_until(child: Pid) -> Exit {
-    while let Ok(Some((pid, status))) = wait(WaitOptions::empty()) {
-        if let Some(exit) = exit_of(status).filter(|_| pid.as_raw_nonzero().get() == child.as_raw()) {
-            return exit;
-        }
-    }
-    Exit::Unseen
 }

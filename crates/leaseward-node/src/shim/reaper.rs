@@ -5,6 +5,7 @@
 //! - While the server runs, init touches files outside `/proc` only through [`in_child`].
 
 pub(super) mod pid_file;
+mod readers;
 mod runner;
 mod stop;
 
@@ -28,11 +29,15 @@ pub(super) use self::stop::Notice;
 use self::stop::Stop;
 use super::exec::Job;
 use super::protocol::{Order, STOP, Work};
+use super::systemctl::Relay;
 use crate::files::{self, CauseRecord, Files};
 use crate::limits::CONTEXT_CALLS_MAX;
 use crate::os::clock::BootInstant;
 use crate::os::process::Pidfd;
 use crate::os::{family, kernel, log_pipe};
+
+/// The pause after a failed `accept`. The listener stays readable, and init has real-time priority.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 /// What init runs. A guarded command has no files and no listener.
 pub(super) struct Workload<'a> {
@@ -77,6 +82,8 @@ pub(super) struct Reaper<'a> {
     pub(super) watched: Option<Pidfd>,
     /// When the grace period ends, once there is one.
     pub(super) kill_at: BootInstant,
+    /// The way to systemd for a command that is not a server.
+    pub(super) relay: Option<Relay>,
     stop: Option<Stop>,
     link: &'a OwnedFd,
     signals: SignalFd,
@@ -94,6 +101,7 @@ impl<'a> Reaper<'a> {
             main: None,
             watched: None,
             kill_at: BootInstant(u64::MAX),
+            relay: None,
             stop: None,
             link,
             signals: SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC)?,
@@ -119,8 +127,10 @@ impl<'a> Reaper<'a> {
             (self.stop, timeout) = (Some(stop), Some(timeout.map_or(next_scan, |timeout| timeout.min(next_scan))));
         }
 
+        // Only a server has context calls, and only a command has a relay.
         let calls = self.server.calls.as_ref().filter(|_| self.is_started);
-        let sources = [self.link.as_fd(), self.signals.as_fd()].into_iter().chain(calls.map(AsFd::as_fd));
+        let listener = calls.or(self.relay.as_ref().map(|relay| &relay.listener));
+        let sources = [self.link.as_fd(), self.signals.as_fd()].into_iter().chain(listener.map(AsFd::as_fd));
         let sources = sources.chain(self.watched.as_ref().map(AsFd::as_fd));
         let mut sources: Vec<_> = sources.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let _ = poll(&mut sources, timeout.and_then(|time| time.try_into().ok()).unwrap_or(PollTimeout::NONE));
@@ -131,6 +141,13 @@ impl<'a> Reaper<'a> {
         }
         if let Some(calls) = calls.filter(|_| has_call) {
             self.accept(calls);
+        } else if let Some(relay) = self.relay.as_ref().filter(|_| has_call) {
+            match relay.listener.accept() {
+                Ok((client, _)) => {
+                    self.runners.extend(kernel::fork(|| runner::relay(relay, &client)).map(Pid::from_raw));
+                }
+                Err(_) => std::thread::sleep(ACCEPT_PAUSE),
+            }
         }
 
         let mut request = [0; 9];
@@ -187,8 +204,7 @@ impl<'a> Reaper<'a> {
                 self.runners.extend(runner.map(Pid::from_raw));
             }
             Ok(_) => {}
-            // The listener stays readable, and init has real-time priority.
-            Err(_) => std::thread::sleep(Duration::from_millis(10)),
+            Err(_) => std::thread::sleep(ACCEPT_PAUSE),
         }
     }
 

@@ -25,11 +25,12 @@ use super::exec::{Job, silence_stdin, silence_stdout};
 use super::init;
 use super::isolate::{self, Isolation, Maps};
 use super::log_writer::LogWriter;
+use super::ocf::site::{Mark, Site};
 use super::reaper::Workload;
 use super::serve::Shim;
 use super::timer::KillTimer;
 use super::unit::fence::UnitFence;
-use super::{Channel, unfenced};
+use super::{Channel, systemctl, unfenced};
 use crate::files::{self, Files, LiveRecord};
 use crate::limits::DEADLINE_AHEAD_MAX;
 use crate::os::clock::{BootInstant, boot_id};
@@ -45,8 +46,9 @@ impl Shim {
         command_line: Vec<CString>,
         options: Options,
     ) -> Result<Self, String> {
-        let is_unit = order.unit_run().is_some();
-        let options = Options { unfenced: options.unfenced && !is_unit, ..options };
+        let (is_unit, site) = (order.unit_run().is_some(), Site::of(&order));
+        let options = Options { unfenced: (options.unfenced || site != Site::Fence) && !is_unit, ..options };
+        let adopts_orphans = site != Site::Storage;
 
         // Arm the timer first. From here on the kernel kills the shim at the deadline, even if a later step hangs.
         let boot = boot_id().map_err(|e| format!("read the boot id: {e}"))?;
@@ -72,6 +74,13 @@ impl Shim {
             }
         };
 
+        if site != Site::Fence {
+            job = job.with_command(&[], [Mark::Run.variable(&order)])?;
+        }
+        if let (None, false, Some((name, value))) = (&files, options.unfenced, systemctl::variable()) {
+            job.set_default(name, value);
+        }
+
         // The lock excludes another shim of this server. It must be held before the sockets and records are touched.
         let lock = files.as_ref().map(lock).transpose()?;
         let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
@@ -80,7 +89,7 @@ impl Shim {
         let privileged = if is_unit {
             false
         } else if options.unfenced {
-            nix::sys::prctl::set_child_subreaper(true).map_err(|e| format!("become a subreaper: {e}"))?;
+            nix::sys::prctl::set_child_subreaper(adopts_orphans).map_err(|e| format!("become a subreaper: {e}"))?;
             false
         } else {
             let isolation = isolate::enter(&Maps::current()).map_err(|e| format!("make a PID namespace: {e}"))?;
@@ -113,7 +122,7 @@ impl Shim {
             let server = Workload { order: &order, job: &job, files: files.as_ref(), calls, log_start };
             match options.unfenced {
                 _ if is_unit => init::run_unit(&theirs, &server),
-                true => init::run_unfenced(&theirs, &server),
+                true => init::run_unfenced(&theirs, &server, adopts_orphans),
                 false => init::run(&theirs, &server, locked && privileged),
             }
         })
@@ -147,7 +156,9 @@ impl Shim {
         };
         if let Some(files) = &files {
             // An existing marker is stale, because the supervisor starts a run only after the last one is proven dead.
-            let marked = if options.unfenced { files::write(&files.unfenced(), &init) } else { unfenced::clear(files) };
+            let marker = unfenced::Marker { init, has_cleanup: site != Site::Fence };
+            let marked =
+                if options.unfenced { files::write(&files.unfenced(), &marker) } else { unfenced::clear(files) };
             marked.map_err(|e| format!("update {}: {e}", files.unfenced().display()))?;
             let live = LiveRecord { order: order.clone(), shim: status.shim, init };
             files::write(&files.live(), &live).map_err(|e| format!("write {}: {e}", files.live().display()))?;

@@ -1,12 +1,12 @@
-//! Fence level F0: runs a server without a PID namespace.
+//! Runs a server without a PID namespace: at fence level F0, or because its OCF agent needs the host.
 //!
 //! The shim and init are both subreapers, so every process of the server stays their descendant. When one of the two
 //! dies, the other kills its children until the kernel reports that it has none. That report is a proof of death. It
-//! has no time bound, and it never comes if both are killed.
+//! has no time bound, and it never comes if both are killed. An OCF resource on the host then relies on its `stop` action.
 //!
 //! Invariants:
 //! - `<server>.unfenced` exists from before the server's first instruction until that proof. While it exists, init's
-//!   exit proves nothing.
+//!   exit alone proves nothing.
 //! - The agent never sends SIGKILL to init, which may be the last process that can give the proof.
 
 use std::io;
@@ -17,6 +17,7 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
 
 use crate::files::{self, Files};
 use crate::limits::UNFENCED_POLL;
@@ -24,6 +25,16 @@ use crate::os::process::{self, Pidfd, ProcessId};
 
 /// The shim's option that selects this mode. Without it, a shim that cannot create a namespace starts nothing.
 pub(super) const OPTION: &str = "--unfenced";
+
+/// The content of `<server>.unfenced`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Marker {
+    #[serde(flatten)]
+    pub(super) init: ProcessId,
+    /// Whether the teardown finds the run's processes and stops its resource, so that init need give no proof.
+    #[serde(default)]
+    pub(super) has_cleanup: bool,
+}
 
 /// Kills every descendant of this subreaper, and records the proof. Blocks for as long as one of them lives.
 pub(super) fn kill_descendants(files: Option<&Files>) {
@@ -63,11 +74,11 @@ pub(super) fn clear(files: &Files) -> io::Result<()> {
 
 /// Returns whether the server's last run was unfenced and is not proven dead.
 pub(crate) fn may_run(files: &Files) -> bool {
-    match files::read::<ProcessId>(&files.unfenced()) {
+    match files::read::<Marker>(&files.unfenced()) {
         // A restarted container keeps its boot ID, but the kernel killed all its processes with the old PID 1.
-        Ok(init) => {
+        Ok(Marker { init, has_cleanup }) => {
             let restarted = ProcessId::from_pid(1).is_ok_and(|first| first.started > init.started);
-            !(restarted && files.prove_unlocked().is_ok())
+            !((restarted || has_cleanup) && files.prove_unlocked().is_ok())
         }
         // Checked again without a file descriptor, whose lack must not make a fenced run look unfenced.
         Err(_) => !matches!(files.unfenced().try_exists(), Ok(false)),

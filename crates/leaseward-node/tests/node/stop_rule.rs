@@ -96,6 +96,25 @@ async fn shell_that_postpones_its_trap_does_not_hold_the_signal_back() {
 }
 
 #[tokio::test]
+async fn reader_of_a_pipe_outlives_the_program_that_writes_to_it() {
+    // The worker's log passes through the reader.
+    let pipelines = [
+        "sh piped w | tee log",
+        "sh piped w 2>&1 | cat | while read -r line; do echo $line >>log; done",
+        "trap : TERM; sh piped w | tee log; true",
+        "mkfifo fifo; cat <fifo >log & sh piped w >fifo; true",
+        "mkfifo fifo; cat <fifo >log & exec sh piped w >fifo",
+    ];
+    let scripts = pipelines.map(|pipeline| format!("sed 's/>>log//g' worker >piped; {pipeline}"));
+    check(&scripts.each_ref().map(String::as_str), ONCE).await;
+}
+
+#[tokio::test]
+async fn reader_that_ignores_the_end_of_its_input_gets_the_signal() {
+    check(&["sleep 600 | sh worker w"], ONCE).await;
+}
+
+#[tokio::test]
 async fn wrapper_that_forwards_the_signal_is_not_doubled() {
     let scripts = [
         "trap 'kill $!' TERM; sh worker w & wait $!; wait $!",

@@ -58,6 +58,28 @@ pub struct OcfResource {
     pub monitor_timeout_ms: u64,
 }
 
+impl OcfResource {
+    /// Returns whether the agents of this type, such as `ZFS`, manage storage.
+    #[must_use]
+    pub fn is_storage(kind: &str) -> bool {
+        const TYPES: &str = "LVM* clvm* lvmlockd Raid1 mdraid ManageRAID ServeRAID Evms* ZFS drbd* iscsi iSCSI* nvmet-* \
+            AoEtarget LinuxSCSI crypt vdo-vol scsi2reservation sg_persist mpathpersist sfex oraasm datadisk Filesystem \
+            Lustre nfsserver nfsnotify exportfs gcp-pd-move azure-disk openstack-cinder-volume";
+        is_listed(kind, TYPES)
+    }
+
+    /// Returns whether the agents of this type manage storage, a virtual machine or a container.
+    #[must_use]
+    pub fn is_storage_or_guest(kind: &str) -> bool {
+        Self::is_storage(kind) || is_listed(kind, "Xen VirtualDomain vmware ManageVE lxc docker* podman* rkt")
+    }
+}
+
+/// Looks for a name in a list with spaces, in which a final `*` matches any end.
+fn is_listed(kind: &str, list: &str) -> bool {
+    list.split(' ').any(|name| name.strip_suffix('*').map_or(name == kind, |start| kind.starts_with(start)))
+}
+
 /// How a running server reloads its configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -23,6 +23,7 @@ use crate::os::clock::BootInstant;
 use crate::os::kernel;
 use crate::shim::context::{Call, Exec, ExecOutput};
 use crate::shim::exec::main_variables;
+use crate::shim::systemctl::Relay;
 
 /// Returns whether a child of init, by its ID in `/proc`, is a runner. A new one still has init's name.
 pub(super) fn is_runner(id: u32) -> bool {
@@ -30,9 +31,22 @@ pub(super) fn is_runner(id: u32) -> bool {
     matches!(&name[..], b"leaseward-exec\n" | b"leaseward-init\n")
 }
 
+fn begin() {
+    let _ = (rustix::thread::set_name(c"leaseward-exec"), kernel::schedule_ordinary());
+    // Without a namespace, a runner would otherwise outlive init, and keep the server's lock.
+    let _ = nix::sys::prctl::set_pdeathsig(Some(Signal::SIGKILL));
+}
+
+/// Relays one connection to systemd, and returns the runner's exit code.
+pub(super) fn relay(relay: &Relay, client: &UnixStream) -> i32 {
+    begin();
+    relay.serve(client);
+    0
+}
+
 /// Serves one call, and returns the runner's exit code.
 pub(super) fn serve(init: &Reaper<'_>, caller: &UnixStream) -> i32 {
-    let _ = (rustix::thread::set_name(c"leaseward-exec"), kernel::schedule_ordinary());
+    begin();
     let mut streams = Streams::default();
     match receive(caller, init.server.order.token) {
         Err(reason) => respond::<()>(caller, &Err(reason)),

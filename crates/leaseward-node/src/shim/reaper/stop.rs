@@ -6,6 +6,8 @@
 //! - The parent ignores the signal, or is a shell that postpones its trap until this command has exited.
 //! - Three quarters of the grace period have passed.
 //!
+//! A process that [reads another's output](super::readers) also waits for that process.
+//!
 //! Invariants:
 //! - A stop signals each process at most once.
 //! - A process that starts during the stop may be cleaning up. It is signalled only after all the others have exited.
@@ -20,6 +22,7 @@ use leaseward_os::internal::Backoff;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpgid};
 
+use super::readers::Readers;
 use crate::limits::{BACKGROUND_TIMEOUT, STOP_SCAN_MAX, STOP_SCAN_MIN};
 use crate::os::clock::BootInstant;
 use crate::os::family::Descendant;
@@ -44,6 +47,9 @@ pub(super) struct Stop {
     /// The processes that ran when the stop began, and whether each was a child of init then.
     original: BTreeMap<Pid, bool>,
     signalled: BTreeSet<Pid>,
+    readers: Readers,
+    /// The readers whose turn has come.
+    postponed: BTreeSet<Pid>,
     /// The signalled shells, with where each slept before the signal, and its foreground command at that time.
     shells: Vec<(Descendant, Wait, Vec<Descendant>)>,
     /// When every original process gets the signal.
@@ -69,6 +75,8 @@ impl Stop {
             main,
             original: processes.iter().map(|process| (process.pid, process.is_child)).collect(),
             signalled: BTreeSet::new(),
+            readers: Readers::find(processes),
+            postponed: BTreeSet::new(),
             shells: Vec::new(),
             all_at: last_quarter(kill_at),
             newcomers_at: None,
@@ -112,12 +120,15 @@ impl Stop {
         }
 
         let now = BootInstant::now();
-        if !processes.iter().any(|process| self.original.contains_key(&process.pid)) {
+        let next_reader = self.readers.advance(processes, now);
+        // A reader may be waiting for a process that started during the stop.
+        if !processes.iter().any(|process| self.original.contains_key(&process.pid) && !self.readers.contains(process))
+        {
             self.newcomers_at.get_or_insert(now + BACKGROUND_TIMEOUT);
         }
         for process in processes {
             let is_due = match self.original.get(&process.pid) {
-                Some(_) if self.all_at <= now => true,
+                Some(_) if self.all_at <= now || self.postponed.contains(&process.pid) => true,
                 Some(was_child) => process.is_child && !(*was_child && has_main),
                 None => process.is_child && self.newcomers_at.is_some_and(|at| at <= now),
             };
@@ -126,7 +137,7 @@ impl Stop {
             }
         }
 
-        let planned = [Some(self.all_at), self.newcomers_at].into_iter().flatten().filter(|at| *at > now);
+        let planned = [Some(self.all_at), self.newcomers_at, next_reader].into_iter().flatten().filter(|at| *at > now);
         planned.map(|at| at.saturating_since(now)).fold(self.scans.fail(), Duration::min)
     }
 
@@ -134,8 +145,20 @@ impl Stop {
         self.main.contains(&process.pid)
     }
 
-    /// Signals a process, unless it has had its signal or has exited.
+    /// Returns whether the process must go on reading. Near the end, one that would handle the signal gets its chance.
+    fn must_read(&self, process: &Descendant) -> bool {
+        let is_last_chance = || self.all_at <= BootInstant::now() && signals::handles(process.listed, self.signal);
+        self.readers.contains(process) && !self.is_main(process) && !is_last_chance()
+    }
+
+    /// Signals a process, unless it has had its signal, has exited, or must go on reading.
     fn send(&mut self, process: &Descendant, processes: &[Descendant]) {
+        if self.must_read(process) {
+            if self.postponed.insert(process.pid) && is_among(process, processes) {
+                let _ = kill(process.pid, Signal::SIGCONT);
+            }
+            return;
+        }
         if !is_among(process, processes) || !self.signalled.insert(process.pid) {
             return;
         }
