@@ -109,7 +109,6 @@ pub(crate) struct Restart {
 pub(crate) struct Hook {
     pub(crate) command: Vec<String>,
     pub(crate) user: Option<String>,
-    pub(crate) success_codes: [u8; 1],
 }
 
 /// A duration in milliseconds, written as `5s` or `1500ms`.

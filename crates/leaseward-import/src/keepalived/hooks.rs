@@ -87,5 +87,5 @@ fn hook(calls: &[Call<'_>], directives: &mut Directives) -> Option<Hook> {
             script = format!("{script}{line} & ");
         }
     }
-    Some(Hook { command: vec!["/bin/sh".to_owned(), "-c".to_owned(), script + "exit 0"], user, success_codes: [0] })
+    Some(Hook { command: vec!["/bin/sh".to_owned(), "-c".to_owned(), script + "exit 0"], user })
 }

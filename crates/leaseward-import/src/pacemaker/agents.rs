@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use leaseward_state::internal::check_unit_name;
+use leaseward_state::server::OcfResource;
 
 use super::cib::{Cib, Pairs};
 use super::gaps;
@@ -35,14 +36,8 @@ const WITHOUT_SPEC: Table = &[
     ),
 ];
 
-/// Agents whose spec is unsafe.
+/// Agents whose spec is unsafe, besides those for storage and guests.
 const UNSAFE: Table = &[
-    (
-        "LVM* Raid1 mdraid ManageRAID ServeRAID Evms* ZFS drbd* iscsi iSCSI* nvmet-* AoEtarget LinuxSCSI crypt vdo-vol \
-         scsi2reservation sg_persist mpathpersist sfex oraasm datadisk nfsserver exportfs gcp-pd-move azure-disk \
-         openstack-cinder-volume Xen VirtualDomain vmware ManageVE lxc docker* podman* rkt",
-        gaps::OUTLIVES,
-    ),
     (
         "aws-vpc-* awseip awsvip gcp-vpc-* aliyun-vpc-* ocivip openstack-floating-ip openstack-virtual-ip powervs-*",
         gaps::CLOUD_ADDRESS,
@@ -277,7 +272,8 @@ fn ocf(cib: &mut Cib<'_>, agent: Agent<'_>, parameters: &Pairs<'_>, draft: &mut 
 
     // An agent of another provider, such as Lustre's, shows by its parameters that it manages a disk.
     let has_disk = parameters.by_name.values().any(|pair| pair.value.starts_with("/dev/") && pair.value != "/dev/null");
-    if let Some(gap) = agent.find(UNSAFE).or(has_disk.then_some(gaps::OUTLIVES)) {
+    let outlives = has_disk || OcfResource::is_storage_or_guest(agent.kind);
+    if let Some(gap) = agent.find(UNSAFE).or(outlives.then_some(gaps::OUTLIVES)) {
         draft.server.requires_fence = (gap == gaps::OUTLIVES).then_some("F4");
         cib.directives.mark_unsafe(draft.id, gap, &mut draft.server);
     }

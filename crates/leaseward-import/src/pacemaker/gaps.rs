@@ -53,7 +53,7 @@ crate::report::gaps! {
     STONITH:
         "fence devices are not carried over; the kernel fences only processes and addresses, and a failed stop leaves a \
          server stuck",
-        "call the device from a fence hook of each server that uses shared storage",
+        "give each server with a disk or an OCF agent the shipped fence hook `fence-agent`, or set `machine.watchdog`",
         "reference/hooks.md#fence-hook";
     WATCHDOG:
         "the watchdog is not carried over",
@@ -62,12 +62,12 @@ crate::report::gaps! {
 
     SHARED_DISK:
         "a lost machine may still write to this disk, and no STONITH device was carried over",
-        "set `machine.watchdog` on each candidate, or replace `requires_fence` with a fence hook",
+        "set `machine.watchdog` on each candidate, or replace `requires_fence` with the fence hook `fence-agent`",
         "how-to/from-pacemaker.md#shared-disks";
     OUTLIVES:
         "this agent manages storage, a virtual machine or a container, which outlives the lease, and no STONITH \
          device was carried over",
-        "set `machine.watchdog` on each candidate, or replace `requires_fence` with a fence hook and a long `grace`",
+        "set `machine.watchdog` on each candidate, or replace `requires_fence` with the fence hook `fence-agent`",
         "how-to/from-pacemaker.md#shared-disks";
     CLUSTER_FILE_SYSTEM:
         "all machines would mount this disk at once, without Pacemaker's lock manager and fencing",

@@ -284,7 +284,7 @@ impl Member<'_> {
         // The failures of a program do not count against the threshold of its address.
         server.restart = server.restart.take().or(first.restart.filter(|_| is_passive));
 
-        // A grace period would end the wait for a watchdog early.
+        // With a disk, the server moves only on proof, and a grace period means nothing.
         server.requires_fence = server.requires_fence.or(first.requires_fence);
         server.grace = server.grace.max(first.grace).filter(|_| server.requires_fence.is_none());
     }
