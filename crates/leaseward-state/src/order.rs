@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::feature::EARLY_PROBES;
 use crate::name::{MachineName, ServerName};
+use crate::server::retry::query::has_one_attempt;
 use crate::server::{Cause, Connection, HookStep, Placement, Server, ServerSpec, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
@@ -101,7 +102,11 @@ impl State {
                     } else {
                         let spec = stop.then(|| self.held_spec(name)).flatten().unwrap_or(&server.spec);
                         let stop_grace_ms = ordered_grace_ms(self, name, spec);
-                        let (version, spec) = (server.version, Box::new(ServerSpec { stop_grace_ms, ..spec.clone() }));
+                        let (version, mut spec) =
+                            (server.version, Box::new(ServerSpec { stop_grace_ms, ..spec.clone() }));
+                        if has_one_attempt(self, name) {
+                            spec.restart.in_place = 0;
+                        }
                         let (paused, clients) = (self.pause_of(server).is_some(), server.clients.clone());
                         Action::Run { version, spec, paused, clients }
                     };

@@ -26,6 +26,8 @@ pub(crate) struct DownUnit<'a> {
     pub(crate) members: Vec<Member<'a>>,
     /// The machines that would suit it if they were empty, best first.
     pub(crate) machines: Vec<MachineName>,
+    /// Whether running units of its own priority may move for it.
+    pub(crate) moves_equals: bool,
 }
 
 /// A running server or group that must move.
@@ -42,6 +44,7 @@ struct Unit<'a> {
     weight: u64,
     priority: i32,
     has_anti_affinity: bool,
+    moves_equals: bool,
     /// The machine on which it runs.
     origin: Option<usize>,
     at: Option<usize>,
@@ -102,9 +105,9 @@ impl<'a> Arrangement<'a> {
         let mut this = Self { state, slots, slot_of, units: Vec::new(), round_steps: ROUND_STEPS_MAX, steps: 0 };
 
         let down_names: BTreeSet<_> = down.iter().flat_map(|unit| &unit.members).map(|(name, _)| *name).collect();
-        for DownUnit { members, machines } in down {
+        for DownUnit { members, machines, moves_equals } in down {
             let machines = machines.iter().filter_map(|machine| this.slot_of.get(machine).copied()).collect();
-            this.units.push(Unit { machines: Some(machines), ..Unit::new(members, priorities) });
+            this.units.push(Unit { machines: Some(machines), moves_equals, ..Unit::new(members, priorities) });
         }
         for slot in 0..this.slots.len() {
             this.add_occupants(load, priorities, slot, &down_names, waiting);
@@ -165,7 +168,9 @@ impl<'a> Arrangement<'a> {
 
         // The less important units move first, and then as few as possible.
         let movable = self.units.iter().filter(|other| may_move && other.origin.is_some());
-        let priorities = movable.map(|other| other.priority).filter(|other| *other <= self.units[unit].priority);
+        let Unit { priority: own, moves_equals, .. } = self.units[unit];
+        let priorities =
+            movable.map(|other| other.priority).filter(|other| *other < own || *other == own && moves_equals);
         let priorities: BTreeSet<_> = priorities.collect();
         let allowances =
             priorities.into_iter().flat_map(|priority| (1..=MOVES_MAX).map(move |moves| Allowance { moves, priority }));
@@ -336,6 +341,7 @@ impl<'a> Unit<'a> {
             weight: weight(&members),
             priority: priorities.effective(members[0]),
             has_anti_affinity: members.iter().any(|(_, server)| !server.spec.apart_from.is_empty()),
+            moves_equals: false,
             members,
             origin: None,
             at: None,

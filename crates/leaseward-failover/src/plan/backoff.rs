@@ -35,6 +35,15 @@ pub(super) fn delay(state: &State, (name, server): Member<'_>, machine: &Machine
     let mut delay =
         Duration::from_millis(policy.backoff_ms.get(repeats).or(policy.backoff_ms.last()).copied().unwrap_or(0));
 
+    // An attempt that has waited for its start timeout is pause enough.
+    if let [.., earlier, latest] = &server.failures[..]
+        && record.is_some()
+        && delay <= RETRY_PASS_MAX
+        && Duration::from_millis(latest.at.0.saturating_sub(earlier.at.0)) >= 2 * RETRY_PASS_MAX
+    {
+        delay = Duration::ZERO;
+    }
+
     // The cause may end on any one machine, so a pass over all must not take long. A longer delay is the spec's choice.
     let is_free = home(state, name).is_none() && state.companion_of(name).is_none();
     if let Some(record) = record.filter(|_| is_free && delay <= RETRY_PASS_MAX) {

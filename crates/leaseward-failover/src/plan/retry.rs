@@ -11,7 +11,9 @@ use leaseward_state::{MachineName, State};
 
 use super::exhausted;
 use crate::limits::GROUP_RETRY_FIRST_MS;
-use crate::placement::{Load, Member, Ranking, failures_on, last_failure, members, rank_among, should_run};
+use crate::placement::{
+    Load, Member, Ranking, failures_on, has_no_fit, last_failure, members, rank, rank_among, should_run,
+};
 
 /// Returns whether a server has just failed beyond its budget, so that only untried machines remain for it.
 pub(super) fn is_over_budget(state: &State, (name, server): Member<'_>) -> bool {
@@ -50,6 +52,15 @@ pub(super) fn excluded<'a>(state: &'a State, members: &[Member<'a>]) -> BTreeSet
 pub(super) fn rank_remaining(state: &State, load: &Load, (name, server): Member<'_>) -> Ranking {
     let excluded = excluded(state, &members(state, name, server));
     rank_among(state, load, (name, server), &|machine| !excluded.contains(machine))
+}
+
+/// Returns whether one of these servers has just failed, and has a machine for its next attempt without displacing
+/// others. It may well fail everywhere, so a further machine is not worth interrupting a server of equal priority.
+pub(super) fn has_room_to_retry(state: &State, load: &Load, members: &[Member<'_>]) -> bool {
+    let has_failed = |(_, server): &&Member<'_>| {
+        matches!(server.placement, Placement::Unplaced { .. }) && last_failure(server).is_some()
+    };
+    members.iter().find(has_failed).is_some_and(|(name, server)| !has_no_fit(&rank(state, load, name, server).choice))
 }
 
 /// Returns whether a group's running members may be stopped, so that this member can start on a machine. After it has

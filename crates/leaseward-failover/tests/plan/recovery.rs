@@ -3,11 +3,12 @@
 use std::assert_matches;
 
 use leaseward_state::internal::{failure_of, retrying};
+use leaseward_state::order::Action;
 use leaseward_state::server::{Placement, RestartPolicy, Wanted};
 use leaseward_state::{Event, Term};
 
 use crate::run::relate;
-use crate::world::{World, machines, ms, server};
+use crate::world::{World, machine, machines, ms, server};
 
 /// Runs the cluster for some seconds, in which a start fails wherever `fails` says. Returns the starts.
 fn run(world: &mut World, seconds: u64, fails: impl Fn(&str, &str) -> bool) -> Vec<String> {
@@ -124,15 +125,83 @@ fn start_or_new_spec_retries_at_once() {
 }
 
 #[test]
-fn failing_member_of_a_running_group_displaces_another_server() {
-    for priority in [0, 5] {
+fn failing_member_of_a_running_group_displaces_only_a_less_important_server() {
+    for (priority, expected) in [(0, ["m1", "m2"]), (5, ["m2", "m3"])] {
         let world = &mut World::sized([2, 2, 1]);
         world.add("other", 0, 1, &["m2", "m3"]);
         world.add("db", priority, 1, &["m1", "m2"]);
         world.server("app", |spec| relate(spec, &[], Some("db")));
         run(world, 60, |name, machine| name == "app" && machine == "m1");
-        assert_eq!(["db", "app", "other"].map(|name| world.machine_of(name).unwrap()), ["m2", "m2", "m3"]);
+        assert_eq!(["db", "other"].map(|name| world.machine_of(name).unwrap()), expected);
     }
+}
+
+#[test]
+fn crashing_server_displaces_an_equal_only_if_it_has_no_eligible_machine() {
+    for (is_apart, in_place) in [(false, 3), (true, 3), (false, 0), (true, 0)] {
+        let world = &mut World::sized([if is_apart { 9 } else { 1 }; 3]);
+        world.add("db", 0, 1, &["m2", "m3"]);
+        world.server("broken", |spec| {
+            (spec.candidates, spec.restart.in_place) = (machines(&["m1", "m2"]), in_place);
+            spec.apart_from.extend(is_apart.then(|| server("db")));
+        });
+        let starts = run(world, 200, |name, _| name == "broken");
+        assert!(starts.iter().all(|start| start == "broken@m1"), "{starts:?}");
+        assert_eq!(announcements(world), 1);
+
+        world.close("m1");
+        run(world, 60, |_, _| false);
+        assert_eq!(["broken", "db"].map(|name| world.machine_of(name).unwrap()), ["m2", "m3"]);
+    }
+}
+
+/// Returns the restarts in place that the order of the one server on a machine allows.
+fn ordered_restarts(world: &World, name: &str) -> Option<u32> {
+    match world.state.orders(&machine(name)).pop()?.action {
+        Action::Run { spec, .. } => Some(spec.restart.in_place),
+        _ => None,
+    }
+}
+
+#[test]
+fn retry_has_one_attempt_until_the_server_has_recovered() {
+    let world = &mut World::with_three_machines();
+    world.server("a", |spec| spec.candidates = machines(&["m1"]));
+    world.apply_plan();
+    assert_eq!(ordered_restarts(world, "m1"), Some(3));
+    run(world, 100, |_, _| true);
+    while world.machine_of("a").is_none() {
+        run(world, 1, |_, _| false);
+    }
+    assert_eq!(ordered_restarts(world, "m1"), Some(0));
+
+    let woken = |world: &World| world.state.machine(&machine("m1")).unwrap().orders_revision;
+    let before = woken(world);
+    run(world, 11, |_, _| false);
+    assert_eq!(ordered_restarts(world, "m1"), Some(3));
+    assert!(woken(world) > before, "the agent must fetch the order again");
+}
+
+#[test]
+fn server_whose_starts_time_out_is_retried_without_a_further_wait() {
+    let world = &mut World::with_three_machines();
+    world.server("a", |spec| spec.candidates = machines(&["m1"]));
+    run(world, 100, |_, _| true);
+    let timeout_ms = world.state.server(&server("a")).unwrap().spec.start_timeout_ms;
+    let mut waits = Vec::new();
+    for _ in 0..4 {
+        let seconds = (1..).find(|_| {
+            world.now += ms(1_000);
+            world.clock(1_000);
+            world.apply_plan();
+            world.machine_of("a").is_some()
+        });
+        waits.extend(seconds);
+        world.now += ms(timeout_ms);
+        world.clock(timeout_ms);
+        world.dead("a", Some("not ready in time"));
+    }
+    assert!(waits[1..].iter().all(|seconds| *seconds <= 2), "{waits:?}");
 }
 
 #[test]

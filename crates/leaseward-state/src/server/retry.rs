@@ -1,6 +1,7 @@
 //! Servers that have failed on every machine, and are retried because their specs set no limit.
 //!
-//! The leader declares such a server failed, and later recovered. In between it is placed like any other, with a backoff.
+//! The leader declares such a server failed, and later recovered. In between it is placed like any other, with a backoff,
+//! but is not restarted in place.
 //!
 //! Invariant: one series of failures is announced once, however often the server is retried.
 

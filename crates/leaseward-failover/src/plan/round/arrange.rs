@@ -127,7 +127,8 @@ fn down_units<'a>(round: &Round<'a>) -> Option<Vec<(DownUnit<'a>, bool)>> {
             && members.iter().any(|(name, _)| state.start_blocker(name).is_none())
             && !choice.unfit.values().any(Unfit::is_passing)
             && (home.is_none() || !moves_as_a_whole(round, members[0]));
-        (DownUnit { members, machines: choice.fit }, is_ready)
+        let moves_equals = !retry::has_room_to_retry(state, &round.load, &members);
+        (DownUnit { members, machines: choice.fit, moves_equals }, is_ready)
     });
     Some(units.collect())
 }

@@ -70,9 +70,11 @@ pub(super) fn describe_leaving(names: &[&ServerName], machine: &MachineName) -> 
     }
 }
 
-/// Interrupting a server of equal priority is worthwhile only for one that is down.
+/// Interrupting a server of equal priority is worthwhile only for one that is down, and has no eligible machine.
 fn moves_equals(round: &Round<'_>, members: &[Member<'_>]) -> bool {
-    members.iter().any(|(_, server)| server.assignment().is_none()) && round.may_make_room()
+    members.iter().any(|(_, server)| server.assignment().is_none())
+        && round.may_make_room()
+        && !retry::has_room_to_retry(round.state, &round.load, members)
 }
 
 /// Returns whom to displace for these servers, or `None` if that is needless, forbidden or not enough.

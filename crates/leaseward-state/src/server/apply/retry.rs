@@ -10,7 +10,7 @@ use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::server::retry::Retrying;
-use crate::server::retry::query::has_failure_limit;
+use crate::server::retry::query::{has_failure_limit, has_one_attempt};
 use crate::server::{Placement, Server, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
@@ -59,7 +59,11 @@ pub(super) fn recover(state: &mut State, name: &ServerName, token: FencingToken)
         Placement::Failed { .. } if !has_failure_limit(&server.spec.restart) => {
             server.placement = Placement::Unplaced { next: None };
         }
-        Placement::Assigned(_) if is_up => {
+        Placement::Assigned(ref at) if is_up => {
+            if has_one_attempt(state, name) {
+                state.machines.orders_changed(&at.machine, state.revision());
+            }
+
             // The next failure begins a new series. A failback must still avoid the machines that failed.
             keep_latest_failures(&mut server);
             state.servers.tried.remove(name);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Retrying;
-use crate::feature::RETRIES;
+use crate::feature::{PROOFS, RETRIES};
 use crate::limits::{FAILURES_KEPT_MAX, FAILURES_REPORTED};
 use crate::name::ServerName;
 use crate::rules::SafetyRule;
@@ -35,6 +35,12 @@ pub fn failure_budget(state: &State, policy: &RestartPolicy) -> Option<usize> {
 #[must_use]
 pub fn retrying<'a>(state: &'a State, name: &ServerName) -> Option<&'a Retrying> {
     state.servers.retries.get(name).map(Arc::as_ref)
+}
+
+/// Returns whether a server's orders allow no restart in place. Each restart of a retry could take the whole start
+/// timeout, while another machine has been repaired.
+pub(crate) fn has_one_attempt(state: &State, name: &ServerName) -> bool {
+    state.feature_level() >= PROOFS && retrying(state, name).is_some()
 }
 
 /// Returns why a server counts as failed, whether it was given up or is retried.
