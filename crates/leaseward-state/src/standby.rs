@@ -8,10 +8,12 @@
 //!   when its result differs from the recorded one, so it also corrects a delayed report.
 //!
 //! `spec.rs` defines the check. `apply.rs` follows the specs and assignments, and records the reports of `command.rs`.
-//! `poll.rs` gives an agent its checks, and `query.rs` gives the planner their results.
+//! `poll.rs` gives an agent its checks, and `query.rs` gives the planner their results. `flapping.rs` spaces out the moves
+//! that a preference check causes.
 
 pub(crate) mod apply;
 pub(crate) mod command;
+mod flapping;
 pub(crate) mod poll;
 pub(crate) mod query;
 pub(crate) mod spec;
@@ -21,7 +23,7 @@ use std::sync::Arc;
 
 use self::spec::CheckKind;
 use crate::doc::document;
-use crate::feature::{PREFERENCES, REPLICAS};
+use crate::feature::{PREFERENCES, PROOFS, REPLICAS};
 use crate::name::{MachineName, ServerName};
 use crate::table::Table;
 use crate::token::{ClusterMillis, Revision};
@@ -53,6 +55,10 @@ document! {
     struct Preference {
         status: CheckStatus = since PREFERENCES,
         results: BTreeMap<MachineName, CheckResult> = since PREFERENCES,
+        /// The number of moves in the latest series that the check has caused.
+        moves: u32 = since PROOFS,
+        /// When the last of them began.
+        moved_at: ClusterMillis = since PROOFS,
     }
 }
 
@@ -92,8 +98,10 @@ impl Standbys {
         match kind {
             CheckKind::Standby => self.checks.insert(server.clone(), Arc::new(status)),
             CheckKind::Preference => {
-                let results = self.preferences.get(server).map(|old| old.results.clone()).unwrap_or_default();
-                self.preferences.set(server, Preference { status, results });
+                let old = self.preferences.get(server).map(|old| Preference::clone(old)).unwrap_or_default();
+                // A changed check may no longer flap.
+                let moves = if old.status.epoch == status.epoch { old.moves } else { 0 };
+                self.preferences.set(server, Preference { status, moves, ..old });
             }
         }
     }

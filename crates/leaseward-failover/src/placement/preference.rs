@@ -37,6 +37,11 @@ pub(crate) fn settle_time(state: &State, members: &[Member<'_>]) -> Option<Durat
     Some((interval + PREFERENCE_MARGIN).min(PREFERENCE_SETTLE_MAX))
 }
 
+/// Returns whether these servers must stay where they are, because a check has moved them too often.
+pub(crate) fn is_held(state: &State, members: &[Member<'_>]) -> bool {
+    members.iter().any(|(name, _)| state.is_held_for_flapping(name))
+}
+
 /// Returns whether a machine's first result is not due yet.
 pub(super) fn is_pending(state: &State, members: &[Member<'_>], machine: &MachineName) -> bool {
     results(state, members, machine).any(|result| result == Standby::Pending)

@@ -64,7 +64,8 @@ pub(super) fn failback_target(state: &State, load: &Load, name: &ServerName, ser
         return None;
     }
 
-    can_move_to(state, load, name, server, first).then(|| first.clone())
+    // The check may pass on the first machine only while the server is elsewhere.
+    (!preference::is_held(state, &members) && can_move_to(state, load, name, server, first)).then(|| first.clone())
 }
 
 /// Returns a machine that could take a running server now, and on which its preference checks do better.
@@ -76,7 +77,7 @@ pub(super) fn preferred_target<'l>(
     state.server_extension(name)?.preference_check.as_ref().filter(|_| !SafetyRule::Preference.is_disabled())?;
     let from = &server.assignment().filter(|assignment| assignment.ready && assignment.moving.is_none())?.machine;
     let members = members(state, name, server);
-    if preference::shortfall(state, &members, from).1 == 0 {
+    if preference::shortfall(state, &members, from).1 == 0 || preference::is_held(state, &members) {
         return None;
     }
 

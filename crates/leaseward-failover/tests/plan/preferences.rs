@@ -115,3 +115,48 @@ fn check_of_one_member_moves_its_group() {
     checked(world, "-m1 +m2 -m3");
     assert_eq!(["db", "vip"].map(|name| world.machine_of(name).unwrap()), ["m2", "m2"]);
 }
+
+/// Runs the cluster while the check fails under the server's load on the `weak` machines. Returns the seconds of the moves.
+fn run_under_load(world: &mut World, seconds: u64, weak: &[&str]) -> Vec<u64> {
+    let is_moved = |_: &u64| {
+        let host = world.machine_of("vip").expect("it runs");
+        let sign = |name: &str| if name == host && weak.contains(&name) { '-' } else { '+' };
+        world.clock(10_000);
+        !checked(world, &["m1", "m2", "m3"].map(|name| format!("{}{name}", sign(name))).join(" ")).is_empty()
+    };
+    (0..seconds).step_by(10).filter(is_moved).collect()
+}
+
+#[test]
+fn check_that_fails_under_the_servers_load_backs_off_and_is_reported_until_it_calms_down() {
+    let (world, vip) = (&mut running(), &server("vip"));
+    assert_eq!(run_under_load(world, 20, &["m1", "m2", "m3"]), [0, 10]);
+    assert_eq!(world.state.preference_flaps(vip), None);
+    assert_eq!(run_under_load(world, 2_740, &["m1", "m2", "m3"]), [0, 30, 90, 210, 450, 930, 1_830, 2_730]);
+    assert_eq!((world.state.preference_flaps(vip), world.state.standby_wait()), (Some(10), Some(ms(900_000))));
+
+    // A hold delays no failover.
+    let failed_over = &mut world.clone();
+    failed_over.close(&world.machine_of("vip").unwrap());
+    assert!(failed_over.converge().starts_with("+vip"));
+
+    assert_eq!(run_under_load(world, 1_500, &[]), [0; 0]);
+    assert_eq!(world.state.preference_flaps(vip), None);
+    assert_eq!(run_under_load(world, 30, &["m1", "m2", "m3"]), [0, 10, 20]);
+}
+
+#[test]
+fn failback_to_a_machine_that_cannot_carry_the_load_backs_off_too() {
+    let world = &mut running();
+    world.edit("vip", |spec, _| spec.failback = Failback::AutoAfter(500));
+    assert_eq!(run_under_load(world, 200, &["m1"]), [0, 10, 20, 30, 40, 70, 80, 140, 150]);
+    assert_eq!(world.machine_of("vip").unwrap(), "m2");
+}
+
+#[test]
+fn changed_check_ends_the_hold() {
+    let world = &mut running();
+    run_under_load(world, 70, &["m1", "m2", "m3"]);
+    world.edit("vip", |_, added| added.preference_check.as_mut().unwrap().command = vec!["/bin/better".into()]);
+    assert_eq!(run_under_load(world, 10, &["m1", "m2", "m3"]), [0]);
+}

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::command::ReportStandby;
+use super::flapping::count_move;
 use super::spec::CheckKind;
 use super::{CheckResult, CheckStatus, Preference, Standbys};
 use crate::command::{Outcome, Reply};
@@ -82,10 +83,13 @@ fn follow(state: &mut State, event: &Event) {
         }
         Event::ServerAssigned { server, .. }
         | Event::ServerReported { server, .. }
-        | Event::ServerMoving { server, .. }
         | Event::ServerWanted { server, .. }
         | Event::ServerStopped { server, .. }
         | Event::ServerExpired { server, .. } => follow_hosts(state, server),
+        Event::ServerMoving { server, .. } => {
+            follow_hosts(state, server);
+            count_move(state, server);
+        }
         Event::MachineLabelled { machine, .. } => {
             all_checks(state).iter().for_each(|(kind, server)| refresh(state, *kind, server, machine, false));
         }

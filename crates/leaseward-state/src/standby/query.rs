@@ -75,13 +75,14 @@ impl State {
         self.standbys.checks.keys()
     }
 
-    /// Returns the cluster time until the next check's first results are due.
+    /// Returns the cluster time until the next check's first results are due, or a stage of its flapping ends.
     #[doc(hidden)]
     #[must_use]
     pub fn standby_wait(&self) -> Option<Duration> {
         let preferences = self.standbys.preferences.values().map(|preference| &preference.status);
         let checks = self.standbys.checks.values().map(|status| &**status).chain(preferences);
-        let left = checks.map(|status| status.due.0.saturating_sub(self.elapsed().0));
+        let flapping = self.standbys.preferences.values().flat_map(|preference| preference.flapping_deadlines());
+        let left = checks.map(|status| status.due).chain(flapping).map(|due| due.0.saturating_sub(self.elapsed().0));
         left.filter(|left| *left > 0).min().map(Duration::from_millis)
     }
 
