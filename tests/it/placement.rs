@@ -70,6 +70,25 @@ async fn start_slot_goes_to_the_highest_priority() {
 }
 
 #[tokio::test]
+async fn cluster_is_degraded_while_the_only_standby_is_drained() {
+    let Some(lab) = lab(["", "", ""]).await else { return };
+    apply(&lab, "web", "candidates = ['m1', 'm2']\nhooks.fence.command = ['/bin/true']");
+    lab.works(&["wait", "server/web=running"]);
+    lab.works(&["wait", "cluster=healthy"]);
+    let prediction = lab.works(&["whatif", "machine", "m1", "down"]);
+    assert!(
+        prediction.contains("web moves from m1 to m2") && prediction.contains("assumed to succeed"),
+        "{prediction}"
+    );
+
+    lab.works(&["machine", "drain", "m2", "-m", "firmware"]);
+    let (code, status, _) = lab.run(&["status"]);
+    assert!(code == Some(1) && status.contains("so it cannot fail over: m2: cordoned: firmware"), "{status}");
+    lab.works(&["machine", "resume", "m2"]);
+    lab.works(&["wait", "cluster=healthy"]);
+}
+
+#[tokio::test]
 async fn standby_check_gates_placement_and_moves() {
     let Some(lab) = lab(["", "", ""]).await else { return };
     let set = |machine: &str, script: &str| {

@@ -18,6 +18,7 @@ mod obstacle;
 pub mod placement;
 pub mod plan;
 pub mod predict;
+mod standbys;
 pub mod validate;
 
 /// Unstable: items that only Leaseward's other crates need. They may change in any release.
@@ -29,6 +30,7 @@ pub mod internal {
     pub use crate::plan::instances::{InstancePlanner, InstanceRollout, InstanceSet};
     pub use crate::plan::service::retry::describe_crash_delay;
     pub use crate::predict::rounds::{predict_rounds, restart_objection};
+    pub use crate::standbys::{fit_counts, missing_standbys};
 }
 
 // Released paths of modules that live elsewhere.

@@ -38,6 +38,10 @@ pub const PREDICTION_ROUNDS_MAX: usize = 1_000;
 /// Waiting servers above which a dry run starts them all in one round.
 pub(crate) const DRY_RUN_QUEUE_MAX: usize = 32;
 
+/// Servers that the dry runs of one search for missing standbys may visit in all. Each visits the whole cluster, and
+/// every `status` repeats the search.
+pub(crate) const STANDBY_DRY_RUN_SERVERS_MAX: usize = 1_000;
+
 /// How long another machine must have been better before a server leaves an unusable link. A failed switch takes all
 /// links, and their reports arrive one by one.
 pub const LINK_SETTLE: Duration = Duration::from_millis(300);
@@ -89,7 +93,7 @@ pub(crate) const PERIOD_TICK: Duration = Duration::from_secs(60);
 /// this.
 pub(crate) const DRAIN_TICK: Duration = Duration::from_secs(10);
 
-/// Obstacles that a failed drain records by name, which bounds its log entry.
+/// Obstacles that a failed drain or a problem names, which bounds its log entry.
 pub(crate) const OBSTACLES_NAMED_MAX: usize = 8;
 
 /// Characters of one obstacle, which may give a reason for each of thousands of machines.

@@ -5,6 +5,7 @@
 
 pub(crate) mod arrangement;
 pub(crate) mod companions;
+mod devices;
 pub(crate) mod displacement;
 mod fitness;
 pub(crate) mod preference;
@@ -26,9 +27,10 @@ use leaseward_state::server::{
 };
 use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
 
+pub use devices::missing_device;
 use displacement::is_leaving;
 use fitness::Request;
-pub(crate) use fitness::{FENCE_RUN, check_joining};
+pub(crate) use fitness::{FENCE_RUN, Rejection, check_joining};
 pub use ranking::{Ranking, move_objection, rank};
 pub(crate) use ranking::{has_no_fit, rank_among};
 
@@ -156,11 +158,31 @@ struct MachineLoad {
     incoming: BTreeSet<ServerName>,
     /// Servers whose lost instances may still be alive here.
     unfenced: BTreeSet<ServerName>,
-    /// Whether one of `servers` or `unfenced` may have an `apart_from`.
-    has_anti_affinity: bool,
+    /// For each name in an `apart_from`, the servers that list it. Some may have been released since.
+    avoided_by: BTreeMap<ServerName, BTreeSet<ServerName>>,
 }
 
 impl MachineLoad {
+    fn index_anti_affinity(&mut self, (name, server): Member<'_>) {
+        for other in &server.spec.apart_from {
+            self.avoided_by.entry(other.clone()).or_default().insert(name.clone());
+        }
+    }
+
+    /// Returns the first server here that must not share the machine with this one. The cost does not grow with the
+    /// number of servers.
+    fn rival<'a>(
+        &'a self,
+        state: &'a State,
+        machine: &MachineName,
+        (name, server): Member<'a>,
+    ) -> Option<&'a ServerName> {
+        let avoided = server.spec.apart_from.iter().map(|other| state.instance_on(other, machine).unwrap_or(other));
+        let avoiding = [name, state.defined_as(name)].into_iter().filter_map(|own| self.avoided_by.get(own)).flatten();
+        let is_here = |other: &&ServerName| self.servers.contains(*other) || self.unfenced.contains(*other);
+        avoided.chain(avoiding).filter(|other| *other != name).filter(is_here).min()
+    }
+
     fn release(&mut self, (name, server): Member<'_>) {
         if self.servers.remove(name) {
             self.weight = self.weight.saturating_sub(server.spec.weight);
@@ -188,7 +210,7 @@ impl Load {
             {
                 let machine_load = load.machines.entry(lost.machine.clone()).or_default();
                 machine_load.unfenced.insert(name.clone());
-                machine_load.has_anti_affinity |= !server.spec.apart_from.is_empty();
+                machine_load.index_anti_affinity((name, server));
             }
 
             // It starts again where its mounts are, whatever else runs there by then.
@@ -352,6 +374,12 @@ impl Load {
         self.competing_starts(&self.starting, name, awaits)
     }
 
+    /// Returns how many times the servers that start on a machine would fill its start slots.
+    fn start_waves(&self, state: &State, machine: &MachineName) -> usize {
+        let slots = state.machine(machine).map_or(0, |machine| machine.profile.start_slots as usize);
+        self.machines.get(machine).and_then(|machine_load| machine_load.starting.len().checked_div(slots)).unwrap_or(0)
+    }
+
     fn competing_starts(&self, starting: &BTreeSet<ServerName>, name: &ServerName, awaits: bool) -> u32 {
         if self.starts_are_instant {
             return 0;
@@ -365,7 +393,7 @@ impl Load {
         if machine_load.servers.insert(name.clone()) {
             machine_load.weight = machine_load.weight.saturating_add(server.spec.weight);
         }
-        machine_load.has_anti_affinity |= !server.spec.apart_from.is_empty();
+        machine_load.index_anti_affinity((name, server));
         if is_starting {
             machine_load.starting.insert(name.clone());
             self.starting.insert(name.clone());
@@ -407,7 +435,7 @@ impl Load {
     }
 
     /// Returns the total weight on a machine, excluding these servers.
-    fn weight_excluding(&self, machine: &MachineName, members: &[Member<'_>]) -> u32 {
+    pub(crate) fn weight_excluding(&self, machine: &MachineName, members: &[Member<'_>]) -> u32 {
         let Some(machine_load) = self.machines.get(machine) else { return 0 };
         let present = members.iter().filter(|(name, _)| machine_load.servers.contains(*name));
         present.fold(machine_load.weight, |weight, (_, server)| weight.saturating_sub(server.spec.weight))

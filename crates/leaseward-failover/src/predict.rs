@@ -2,11 +2,13 @@
 //! with machines that execute every order. Concurrent events are not modelled.
 //!
 //! Invariant: durations are not guessed. They come from the last run in the event history or from a configured
-//! limit, and are omitted otherwise. The wait for fencing follows the planner's own rule.
+//! limit, and are omitted otherwise. The wait for fencing follows the planner's own rule, and a fence hook succeeds.
 
+mod history;
+mod queue;
 pub(crate) mod rounds;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::command::ServerReport;
@@ -16,12 +18,18 @@ use leaseward_state::internal::{
     server_grace_ms, timed_spec, unit_obstacle, unit_servers,
 };
 use leaseward_state::order::Action;
-use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, ServerStatus, Wanted};
+use leaseward_state::server::{
+    Cause, Certificate, Exit, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted,
+};
 use leaseward_state::service::{ServiceAction, ServiceReport};
 use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, ServiceName, State, Term};
 
+use self::history::History;
+pub use self::history::last_stop_ms;
+use self::queue::Start;
 use crate::limits::{DRY_RUN_QUEUE_MAX, PREDICTION_ROUNDS_MAX};
 use crate::obstacle::Obstacles;
+use crate::placement::missing_device;
 use crate::plan::instances::steps_without_waits;
 use crate::plan::service::next_step;
 use crate::plan::{LeaderObservations, plan_assuming};
@@ -45,6 +53,28 @@ pub struct Prediction {
     pub start_ms: Option<u64>,
     /// Why it would run nowhere, or stay on a machine that it should leave, if so.
     pub why_not: Option<String>,
+    /// The part of the wait that a fence hook takes, if the prediction counts on one. It may be that of a member of the
+    /// server's group, or of a prerequisite.
+    pub fence_hook: Option<Estimate>,
+    /// The part of the wait that is spent behind the starts of other servers, if any is.
+    pub queue: Option<Estimate>,
+}
+
+/// A duration, and where it comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Estimate {
+    /// The duration, in milliseconds.
+    pub ms: u64,
+    /// Whether it follows from a timeout, because the event history has no run to measure.
+    pub is_limit: bool,
+}
+
+impl Estimate {
+    /// Returns the duration of the last run, or else the timeout. A longer time includes runs that failed.
+    fn of(last_ms: Option<&u64>, timeout_ms: u64) -> Self {
+        let last_ms = last_ms.copied().filter(|ms| *ms <= timeout_ms);
+        Self { ms: last_ms.unwrap_or(timeout_ms), is_limit: last_ms.is_none() }
+    }
 }
 
 impl Prediction {
@@ -89,7 +119,7 @@ pub fn settled_state(state: &State, command: &Command) -> Option<State> {
     let mut dry_run = DryRun::new(state);
     dry_run.apply(command.clone());
     state.services().chain(dry_run.state.services()).next()?;
-    dry_run.settle(state);
+    dry_run.run(state, &History::of(state));
     Some(dry_run.state)
 }
 
@@ -99,6 +129,15 @@ pub(crate) fn state_after(state: &State, command: Command) -> Option<State> {
     (!matches!(dry_run.apply(command), Reply::Refused(_))).then_some(dry_run.state)
 }
 
+/// Returns the state once a machine has been lost and proven dead, and its servers have moved where they can.
+pub(crate) fn state_after_failover(state: &State, machine: &MachineName) -> State {
+    let mut dry_run = DryRun::new(state);
+    dry_run.apply(loss_of(state, std::slice::from_ref(machine)));
+    dry_run.apply(Command::ConfirmDead { machine: machine.clone(), by: String::new() });
+    dry_run.run(state, &History::of(state));
+    dry_run.state
+}
+
 /// The term of the leader's commands in a dry run.
 const TERM: Term = Term(u64::MAX);
 
@@ -106,11 +145,14 @@ struct DryRun {
     state: State,
     waits: BTreeMap<ServerName, Option<u64>>,
     why_not: BTreeMap<ServerName, String>,
+    fence_hooks: BTreeMap<ServerName, Estimate>,
+    queued: BTreeMap<ServerName, Estimate>,
 }
 
 impl DryRun {
     fn new(state: &State) -> Self {
-        Self { state: state.clone(), waits: BTreeMap::new(), why_not: BTreeMap::new() }
+        let (fence_hooks, queued) = (BTreeMap::new(), BTreeMap::new());
+        Self { state: state.clone(), waits: BTreeMap::new(), why_not: BTreeMap::new(), fence_hooks, queued }
     }
 
     fn apply(&mut self, command: Command) -> Reply {
@@ -118,11 +160,26 @@ impl DryRun {
         self.state.apply(&Entry { revision, term: TERM, at, elapsed, request: command.into() }).reply
     }
 
-    /// Runs the planner and the simulated machines until the state stops changing.
+    /// Lets all effects take place, and returns those on servers.
     fn settle(&mut self, before: &State) -> Vec<Prediction> {
+        let history = &History::of(before);
+        self.run(before, history);
+        self.add_displacement_waits(before);
+        self.add_related_waits(before, history);
+        self.add_queue_waits(before, history);
+
+        // The change may add or remove servers, so both states supply names.
+        let names: BTreeSet<_> = before.servers().chain(self.state.servers()).map(|(name, _)| name).collect();
+        let misplaced = self.newly_misplaced(before);
+        names.into_iter().filter_map(|name| self.difference(before, history, name, misplaced.get(name))).collect()
+    }
+
+    /// Runs the planner and the simulated machines until the state stops changing.
+    fn run(&mut self, before: &State, history: &History<'_>) {
         self.pass_new_checks();
         for _ in 0..PREDICTION_ROUNDS_MAX {
-            let mut changed = self.simulate_services() | self.simulate_machines(before);
+            let mut changed = self.simulate_services() | self.simulate_machines(history);
+            changed |= self.simulate_fencing(before, history);
 
             // All waits count as elapsed. Their lengths are computed instead.
             let mut observed = LeaderObservations::default();
@@ -141,14 +198,6 @@ impl DryRun {
                 break;
             }
         }
-
-        // The change may add or remove servers, so both states supply names.
-        let names = before.servers().map(|(name, _)| name).chain(self.state.servers().map(|(name, _)| name));
-        let names: std::collections::BTreeSet<_> = names.cloned().collect();
-        self.add_displacement_waits(before);
-        self.add_related_waits(before);
-        let misplaced = self.newly_misplaced(before);
-        names.into_iter().filter_map(|name| self.difference(before, &name, misplaced.get(&name))).collect()
     }
 
     /// Returns whether many servers wait to start. Starts take no time here, so limits on them would only make the
@@ -170,6 +219,7 @@ impl DryRun {
 
     /// Assumes that the checks of standbys, units and disks whose first results are not due yet will pass.
     fn pass_new_checks(&mut self) {
+        self.state.assume_disks_checked();
         let start = self.state.clone();
         for (machine, session) in start.machines().filter_map(|(name, machine)| Some((name, machine.session?))) {
             let is_new = |name| unit_obstacle(&start, name, machine).is_some_and(|reason| reason.is_pending());
@@ -216,7 +266,7 @@ impl DryRun {
     }
 
     /// Lengthens each wait by those for the server's group, its prerequisites and its service's lost host.
-    fn add_related_waits(&mut self, before: &State) {
+    fn add_related_waits(&mut self, before: &State, history: &History<'_>) {
         let base_waits = self.waits.clone();
 
         // Prerequisites come first, so that their waits are final when their dependents read them.
@@ -234,7 +284,7 @@ impl DryRun {
                 let origin = before.server(name).and_then(|server| server.last_machine.as_ref());
                 let is_awaited = self.state.instance(other).is_none_or(|instance| Some(&instance.machine) == origin);
                 let wait = self.waits.get(other).filter(|_| is_awaited)?;
-                let start = last_start_ms(before, other).unwrap_or(server.spec.start_timeout_ms);
+                let start = history.starts.get(other).copied().unwrap_or(server.spec.start_timeout_ms);
                 Some(wait.map(|wait| wait.saturating_add(start).saturating_add(stop)))
             });
 
@@ -249,6 +299,43 @@ impl DryRun {
                 .chain([base_waits[name]])
                 .try_fold(0, |longest, wait| Some(wait?.max(longest)));
             self.waits.insert(name.clone(), longest);
+        }
+    }
+
+    /// Lengthens the waits after the loss of a machine by the time in the start queues. In a planned move, a server
+    /// keeps running while it waits for its turn.
+    fn add_queue_waits(&mut self, before: &State, history: &History<'_>) {
+        let state = &self.state;
+        let is_connected = |state: &State, name| state.machine(name).is_some_and(|machine| machine.session.is_some());
+        if before.machines().all(|(name, _)| !is_connected(before, name) || is_connected(state, name)) {
+            return;
+        }
+
+        // The order of the tokens is the order in which the planner takes the servers. A companion waits in no queue.
+        let restarted = state.servers().filter_map(|(name, server)| {
+            let (old, new) = (before.server(name)?.assignment()?, server.assignment()?);
+            let ready_ms = (*self.waits.get(name)?)?;
+            let takes = Estimate::of(history.starts.get(name), server.spec.start_timeout_ms);
+            (old.token != new.token && state.companion_of(name).is_none()).then_some((name, new, ready_ms, takes))
+        });
+        let mut restarted: Vec<_> = restarted.collect();
+        restarted.sort_by_key(|(_, at, ..)| at.token);
+
+        let positions: BTreeMap<_, _> = restarted.iter().map(|(name, ..)| *name).zip(0..).collect();
+        let machines: BTreeMap<_, _> = state.machines().map(|(name, _)| name).zip(0..).collect();
+        let slots: Vec<_> = state.machines().map(|(_, machine)| machine.profile.start_slots).collect();
+        let starts = restarted.iter().map(|&(name, at, ready_ms, takes)| Start {
+            machine: machines[&at.machine],
+            ready_ms,
+            takes_ms: takes.ms,
+            after: state.prerequisites(name).iter().filter_map(|(other, _)| positions.get(other).copied()).collect(),
+        });
+        let delays = queue::delays(&starts.collect::<Vec<_>>(), &slots, state.policy().concurrent_starts);
+
+        let is_limit = restarted.iter().any(|(.., takes)| takes.is_limit);
+        for ((name, _, ready_ms, _), ms) in restarted.into_iter().zip(delays).filter(|(_, ms)| *ms > 0) {
+            self.waits.insert(name.clone(), Some(ready_ms.saturating_add(ms)));
+            self.queued.insert(name.clone(), Estimate { ms, is_limit });
         }
     }
 
@@ -283,7 +370,7 @@ impl DryRun {
     }
 
     /// Simulates that every connected machine carries out its orders. Returns whether any report was accepted.
-    fn simulate_machines(&mut self, before: &State) -> bool {
+    fn simulate_machines(&mut self, history: &History<'_>) -> bool {
         let machines: Vec<_> = self
             .state
             .machines()
@@ -305,7 +392,7 @@ impl DryRun {
                     Action::Stop { grace_ms } => {
                         let timed = |server| timed_spec(&self.state, &order.server, server).stop_grace_ms;
                         let limit = self.state.server(&order.server).map_or(grace_ms, timed);
-                        let took = last_stop_ms(before, &order.server).unwrap_or(limit);
+                        let took = history.stops.get(&order.server).copied().unwrap_or(limit);
                         self.waits.insert(order.server.clone(), Some(took));
                         self.death_report(&order)
                     }
@@ -318,13 +405,12 @@ impl DryRun {
                 changed = !matches!(self.apply(command), Reply::Refused(_)) || changed;
             }
         }
-
-        self.add_fencing_waits(before);
         changed
     }
 
-    /// Records the waits of the servers on lost machines: for the session to expire, and then for the grace period.
-    fn add_fencing_waits(&mut self, before: &State) {
+    /// Records the waits of the servers on lost machines: for the session to expire, and then for the grace period or
+    /// the fence hook. Returns whether a hook has succeeded.
+    fn simulate_fencing(&mut self, before: &State, history: &History<'_>) -> bool {
         let expired: Vec<_> = self
             .state
             .servers()
@@ -334,15 +420,33 @@ impl DryRun {
             })
             .collect();
 
+        let mut changed = false;
         for (name, expired) in expired {
             let ttl = before
                 .machine(&expired.machine)
                 .and_then(|machine| before.session(machine.session?))
                 .map_or(0, |session| session.ttl_ms + session.ttl_ms.div_ceil(500));
             let grace = server_grace_ms(&self.state, &name, expired.earned);
-            let wait = if expired.fence.is_some() { Some(0) } else { grace.map(|grace| ttl + grace) };
+
+            // The hook of an instance that was lost before the change has had its chance.
+            let hook = self.state.server(&name).filter(|server| self.state.pause_of(server).is_none());
+            let hook = hook.and_then(|server| server.spec.hooks.get(&HookStep::Fence));
+            let hook = hook
+                .filter(|_| expired.fence.is_none() && before.unfenced_since(&name).is_none())
+                .map(|hook| Estimate::of(history.fence_hooks.get(&name), hook.timeout_ms))
+                .filter(|hook| grace.is_none_or(|grace| hook.ms < grace));
+            if let Some(hook) = hook {
+                let (server, proof) = (name.clone(), FenceProof::Hook(String::new()));
+                changed |=
+                    self.apply(Command::ProveDead { server, token: expired.token, proof, term: TERM }) == Reply::Done;
+                self.fence_hooks.insert(name.clone(), hook);
+            }
+
+            let proof_ms = hook.map(|hook| hook.ms).or(grace);
+            let wait = if expired.fence.is_some() { Some(0) } else { proof_ms.map(|ms| ttl.saturating_add(ms)) };
             self.waits.entry(name).or_insert(wait);
         }
+        changed
     }
 
     fn death_report(&self, order: &leaseward_state::order::Order) -> ServerReport {
@@ -371,16 +475,30 @@ impl DryRun {
         })
     }
 
-    fn difference(&self, before: &State, name: &ServerName, misplaced: Option<&String>) -> Option<Prediction> {
+    fn difference(
+        &self,
+        before: &State,
+        history: &History<'_>,
+        name: &ServerName,
+        misplaced: Option<&String>,
+    ) -> Option<Prediction> {
         let (old, new) = (before.server(name), self.state.server(name));
         let machine_of = |server: Option<&Server>| Some(server?.assignment()?.machine.clone());
         let token = |server: Option<&Server>| Some(server?.assignment()?.token);
+        let immediate = || Prediction {
+            server: name.clone(),
+            from: machine_of(old),
+            to: machine_of(new),
+            wait_ms: Some(0),
+            start_ms: None,
+            why_not: None,
+            fence_hook: None,
+            queue: None,
+        };
 
         // The server should leave its machine, but cannot.
         if let Some(why) = self.why_not.get(name).filter(|_| self.fails_to_leave(before, name)).or(misplaced) {
-            let (from, to) = (machine_of(old), machine_of(new));
-            let why_not = Some(why.clone());
-            return Some(Prediction { server: name.clone(), from, to, wait_ms: Some(0), start_ms: None, why_not });
+            return Some(Prediction { why_not: Some(why.clone()), ..immediate() });
         }
 
         // The agent restarts such a server under the same token.
@@ -390,28 +508,43 @@ impl DryRun {
             return None;
         }
 
-        let stop_ms = || restarts_in_place.then(|| last_stop_ms(before, name).or(Some(new?.spec.stop_grace_ms)));
-        let should_run = new.is_some_and(|new| new.wanted == Wanted::Running);
-        let to = machine_of(new);
+        let stop_ms = || restarts_in_place.then(|| history.stops.get(name).copied().or(Some(new?.spec.stop_grace_ms)));
+        let why_not = new.and_then(|new| self.why_down(name, new, machine_of(old).as_ref()));
+        let awaited = self.state.group(name).into_iter().chain(self.state.prerequisites(name)).map(|(other, _)| other);
         Some(Prediction {
-            server: name.clone(),
-            from: machine_of(old),
+            to: machine_of(new).filter(|_| why_not.is_none()),
             wait_ms: self.waits.get(name).copied().or_else(stop_ms).unwrap_or(Some(0)),
-            start_ms: old.and_then(|_| last_start_ms(before, name)),
-            why_not: match (&to, should_run) {
-                (None, true) => {
-                    let failed = new.and_then(|new| match &new.placement {
-                        Placement::Failed { why } => Some(why.clone()),
-                        _ => None,
-                    });
-                    failed
-                        .or_else(|| self.why_not.get(name).cloned())
-                        .or_else(|| Some("the server would not be placed".to_owned()))
-                }
-                _ => None,
-            },
-            to,
+            start_ms: old.and_then(|_| history.starts.get(name).copied()),
+            why_not,
+            fence_hook: awaited.chain([name]).filter_map(|other| self.fence_hooks.get(other).copied()).max(),
+            queue: self.queued.get(name).copied(),
+            ..immediate()
         })
+    }
+
+    /// Returns why a server that should run would not. `from` is its machine before the change.
+    fn why_down(&self, name: &ServerName, server: &Server, from: Option<&MachineName>) -> Option<String> {
+        match &server.placement {
+            _ if server.wanted != Wanted::Running => None,
+            // The simulated machines start every server, even without its disk.
+            Placement::Assigned(at) if from == Some(&at.machine) => None,
+            Placement::Assigned(at) => {
+                missing_device(&self.state, name, &at.machine).map(|why| format!("{}: {why}", at.machine))
+            }
+            Placement::Failed { why } => Some(why.clone()),
+            Placement::Expired(lost)
+                if lost.fence.is_none()
+                    && self.state.pause_of(server).is_none()
+                    && server_grace_ms(&self.state, name, lost.earned).is_none() =>
+            {
+                let machine = &lost.machine;
+                Some(format!(
+                    "it waits for proof that its instance on {machine} is dead, which no fence hook or watchdog gives: \
+                     until {machine} returns, or you run `leaseward machine confirm-dead {machine}`"
+                ))
+            }
+            _ => Some(self.why_not.get(name).cloned().unwrap_or_else(|| "the server would not be placed".to_owned())),
+        }
     }
 }
 
@@ -444,49 +577,4 @@ fn is_caused_by_time(command: &Command) -> bool {
 
 fn is_up(server: &Server) -> bool {
     server.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Running { .. }) && at.moving.is_none())
-}
-
-/// Returns how long the last orderly stop of a server took, if the event history has one.
-#[must_use]
-pub fn last_stop_ms(state: &State, name: &ServerName) -> Option<u64> {
-    let mut began: Option<u64> = None;
-    let mut took = None;
-    for recorded in state.event_history() {
-        match &recorded.event {
-            Event::ServerReported { server, status: ServerStatus::Stopping, .. } if server == name => {
-                began = Some(state.age_ms(recorded.at, recorded.revision));
-            }
-            Event::ServerStopped { server, .. } if server == name => {
-                took = began
-                    .take()
-                    .map(|began| began.saturating_sub(state.age_ms(recorded.at, recorded.revision)))
-                    .or(took);
-            }
-            _ => {}
-        }
-    }
-    took
-}
-
-/// Returns how long the last start of a server took, from its grant to its first passed check, if the event history has
-/// one.
-#[must_use]
-pub fn last_start_ms(state: &State, name: &ServerName) -> Option<u64> {
-    let mut began: Option<u64> = None;
-    let mut took = None;
-    for recorded in state.event_history() {
-        match &recorded.event {
-            Event::ServerAssigned { server, .. } if server == name => {
-                began = Some(state.age_ms(recorded.at, recorded.revision));
-            }
-            Event::ServerReported { server, status: ServerStatus::Running { .. }, .. } if server == name => {
-                took = began
-                    .take()
-                    .map(|began| began.saturating_sub(state.age_ms(recorded.at, recorded.revision)))
-                    .or(took);
-            }
-            _ => {}
-        }
-    }
-    took
 }

@@ -1,16 +1,14 @@
 //! Finds the problems of servers. The API's views describe servers with the same functions.
 
-use std::cell::LazyCell;
-
-use leaseward_failover::internal::{InstanceRollout, InstanceSet, Obstacles};
-use leaseward_failover::placement::{Load, Unfit, rank};
+pub use leaseward_failover::internal::fit_counts;
+use leaseward_failover::internal::{InstanceRollout, InstanceSet, Obstacles, missing_standbys};
+use leaseward_state::feature::PROOFS;
 use leaseward_state::internal::notify::Problem;
 use leaseward_state::internal::{
-    CheckKind, Standby, check_result, failed_move, failure_of, is_serving, mount_pin, retrying, server_grace_ms,
-    unit_downtime,
+    CheckKind, Standby, check_result, failed_move, failure_of, is_serving, mount_pin, retrying, unit_downtime,
 };
 use leaseward_state::network::{FaultyLink, Severity};
-use leaseward_state::server::{Expired, Failure, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted};
+use leaseward_state::server::{Failure, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::kinds;
@@ -37,10 +35,16 @@ pub(super) fn find(state: &State, now_ms: u64) -> Vec<Problem> {
         |set: &InstanceSet<'_>| state.server(set.name).is_some_and(|server| server.wanted == Wanted::Running);
     problems.extend(InstanceSet::all(state).filter(is_wanted).flat_map(|set| instance_problems(state, &set)));
     problems.extend(super::strays::find(state));
-    problems.extend(fit_counts(state).into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| {
-        kinds::NO_FIT_STANDBY.of("server", name, format!("server {name} has no fit standby, so it cannot fail over"))
-    }));
+    problems.extend(missing_standbys(state).into_iter().map(|(name, reasons)| no_standby(state, name, &reasons)));
     problems
+}
+
+fn no_standby(state: &State, name: &ServerName, reasons: &str) -> Problem {
+    // A rolling upgrade waits for a healthy cluster after each node, and must not wait for what the old release ignored.
+    let has_check = state.server_extension(name).is_some_and(|added| added.standby_check.is_some());
+    let degrades = has_check || state.feature_level() >= PROOFS;
+    let text = format!("server {name} has no fit standby, so it cannot fail over: {reasons}");
+    Problem { degrades, ..kinds::NO_FIT_STANDBY.of("server", name, text) }
 }
 
 /// Returns why a server is not in the state that its operator wants.
@@ -59,15 +63,13 @@ fn outage(
     };
     let logs = format!("leaseward server logs {name}");
     let at = match &server.placement {
+        _ if let Some(problem) = super::fencing::outage(state, name, server) => return Some(problem),
         _ if is_reported_failed(state, name, server) => return failed(state, name),
         Placement::Failed { .. } => return failed(state, name),
         // Every start and every move passes through this state, until the leader's next plan.
         Placement::Unplaced { .. } => {
             return is_wanted
                 .then(|| Problem { is_expected: obstacles.of(name).is_none(), ..blocked("has no machine") });
-        }
-        Placement::Expired(lost) if lost.fence.is_none() && needs_confirmation(state, name, server, lost) => {
-            return Some(blocked("has no machine").then(format!("leaseward machine confirm-dead {}", lost.machine)));
         }
         Placement::Expired(lost) => return (is_wanted || lost.fence.is_none()).then(|| blocked("has no machine")),
         Placement::Assigned(at) => at,
@@ -125,15 +127,14 @@ pub fn is_reported_failed(state: &State, name: &ServerName, server: &Server) -> 
 fn failed(state: &State, name: &ServerName) -> Option<Problem> {
     // The cause comes last, because a restricted reader's copy is cut at a hook's output.
     let retried = if retrying(state, name).is_some() { ", and is being retried" } else { "" };
-    let text = format!("server {name} failed{retried}: {}", failure_of(state, name)?);
+    let repair = match state.has_disks(name) {
+        true => format!(
+            " (to repair its disk, first run `leaseward server stop {name}`, then check the disk, then start the server)"
+        ),
+        false => String::new(),
+    };
+    let text = format!("server {name} failed{retried}{repair}: {}", failure_of(state, name)?);
     Some(kinds::SERVER_FAILED.of("server", name, text))
-}
-
-/// Returns whether only a fence hook, the machine's return or an operator can prove a lost instance dead.
-fn needs_confirmation(state: &State, name: &ServerName, server: &Server, lost: &Expired) -> bool {
-    server_grace_ms(state, name, lost.earned).is_none()
-        && state.pause_of(server).is_none()
-        && state.machine(&lost.machine).is_some_and(|machine| machine.session.is_none())
 }
 
 fn recent_failures(server: &Server, now_ms: u64) -> Vec<&Failure> {
@@ -171,6 +172,14 @@ fn risks(state: &State, name: &ServerName, server: &Server, now_ms: u64) -> Vec<
     {
         let text = format!("server {name} runs on {}, where {}", at.machine, result.describe(CheckKind::Preference));
         problems.push(kinds::PREFERENCE_FAILING.of("server", name, text));
+    }
+
+    if let Some(moves) = state.preference_flaps(name).filter(|_| server.wanted == Wanted::Running) {
+        let text = format!(
+            "server {name} has moved {moves} times in a row for its preference check, which may fail under the server's \
+             own load; further moves are delayed"
+        );
+        problems.push(kinds::SERVER_FLAPPING.of("server", name, text).then(format!("leaseward server history {name}")));
     }
 
     let failures = recent_failures(server, now_ms);
@@ -236,6 +245,12 @@ pub fn status_text(status: &ServerStatus) -> (String, Option<u32>) {
         ServerStatus::Restarting { why } => (format!("restarted in place: {why}"), None),
         ServerStatus::Stopping => ("stopping".into(), None),
         ServerStatus::Preparing { step } => (format!("preparing: {step}"), None),
+        ServerStatus::Stuck { step, why } if step == ServerStatus::KILL_STEP => {
+            (format!("cannot be killed: {why}"), None)
+        }
+        ServerStatus::Stuck { step, why } if step == HookStep::Fence.name() => {
+            (format!("its fence hook failed: {why}"), None)
+        }
         ServerStatus::Stuck { step, why } if is_stuck(status) => {
             (format!("exited; cleanup is stuck at {step}: {why}"), None)
         }
@@ -262,32 +277,4 @@ pub fn halt(state: &State, at: &ServerName) -> String {
     let failure = state.server(at).and_then(|server| server.failures.last());
     let reason = failure.map_or_else(String::new, |failure| format!(": {}", failure.why));
     format!("halted until you correct or revert the spec, because {at} failed{reason}")
-}
-
-/// Counts the other machines that could take each running server that has a check. A machine also counts if it only
-/// waits for a start slot or a first result, if the server would retry it, or if only a busy mount is in the way.
-#[must_use]
-pub fn fit_counts(state: &State) -> Vec<(&ServerName, usize)> {
-    let load = LazyCell::new(|| Load::of(state));
-    let counts = state.standby_checked().filter_map(|name| {
-        let mut server = state.server(name).filter(|server| server.is_staying())?.clone();
-        // Without automatic migration, the standbys serve an operator's move.
-        server.spec.migrates = true;
-        let current = &server.assignment()?.machine;
-        let choice = rank(state, &load, name, &server).choice;
-        // A companion can go only where its service can.
-        let hosts = state
-            .companion_of(name)
-            .and_then(|service| state.service(service))
-            .map(|service| state.service_candidates(&service.spec));
-        let has_host = |machine: &MachineName| {
-            hosts.iter().flatten().filter_map(|host| state.server(host)?.assignment()).any(|at| at.machine == *machine)
-        };
-        let is_fit = |machine: &MachineName| {
-            matches!(choice.unfit.get(machine), None | Some(Unfit::Busy(_) | Unfit::FailedThere(_) | Unfit::Pinned(_)))
-                && (hosts.is_none() || has_host(machine))
-        };
-        Some((name, state.machines().filter(|(machine, _)| *machine != current && is_fit(machine)).count()))
-    });
-    counts.collect()
 }

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use leaseward_state::internal::failed_move;
+use leaseward_state::internal::{failed_move, mount_pin};
 use leaseward_state::network::Severity;
 use leaseward_state::server::{HookStep, Server, ServerStatus, Wanted};
 use leaseward_state::{MachineName, ServerName, State};
@@ -80,6 +80,8 @@ pub(crate) fn are_movable(state: &State, members: &[Member<'_>]) -> bool {
             && state.instance(name).is_none()
             && state.companion_of(name).is_none()
             && failed_move(state, name).is_none()
+            // A volume cannot leave a busy mount on it.
+            && mount_pin(state, name).is_none_or(|pin| pin.server == *name)
     })
 }
 

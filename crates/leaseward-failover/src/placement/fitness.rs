@@ -24,6 +24,11 @@ pub(crate) struct Rejection {
 }
 
 impl Rejection {
+    /// Returns a lasting rejection for which [`Unfit`] has no variant.
+    pub(crate) fn because(reason: String) -> Self {
+        Self { why: Unfit::NotCandidate, detail: Some(reason) }
+    }
+
     /// Returns whether neither a short wait nor another attempt can help.
     pub(crate) fn is_lasting(&self) -> bool {
         !self.why.is_passing() && !matches!(self.why, Unfit::FailedThere(_))
@@ -135,10 +140,7 @@ impl Request<'_> {
         self.check_each(|(member, server)| {
             able(&server.spec, &machine.profile)?;
             if let Some(other) = state.local_blocker(member, name) {
-                return Err(Rejection {
-                    why: Unfit::NotCandidate,
-                    detail: Some(format!("no healthy instance of {other}")),
-                });
+                return Err(Rejection::because(format!("no healthy instance of {other}")));
             }
             if let Some(link) = state.link_fault(name, &server.spec).filter(|link| link.fault.severity() > tolerated) {
                 return Err(Rejection { why: Unfit::Cordoned(link.to_string()), detail: Some(link.to_string()) });
@@ -152,10 +154,7 @@ impl Request<'_> {
                 return Err(Rejection { why: Unfit::Cordoned(reason.to_string()), detail: Some(reason.to_string()) });
             }
 
-            // Without any `apart_from`, the cost of a placement does not grow with the number of servers.
-            let machine_load = machine_load.filter(|load| load.has_anti_affinity || !server.spec.apart_from.is_empty());
-            let mut occupants = machine_load.into_iter().flat_map(|load| load.servers.iter().chain(&load.unfenced));
-            let other = occupants.find(|other| are_apart(state, (member, server), other));
+            let other = machine_load.and_then(|load| load.rival(state, name, (member, server)));
             let other = other.filter(|_| !SafetyRule::AntiAffinity.is_disabled());
             other.map_or(Ok(()), |other| Err(Unfit::Apart(other.clone()).into()))
         })?;

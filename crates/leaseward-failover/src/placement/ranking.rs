@@ -10,8 +10,8 @@ use leaseward_state::{MachineName, ServerName, SetName, State};
 
 use super::fitness::{Rejection, Request};
 use super::{
-    Choice, Load, Member, Unfit, failures_on, has_healthy_links, last_failure, members, missing_sets, preference,
-    preferred, will_receive_set,
+    Choice, Load, Member, Unfit, failures_on, has_healthy_links, last_failure, members, missing_device, missing_sets,
+    preference, preferred, will_receive_set,
 };
 
 /// A [`Choice`] whose reasons also cover links and groups.
@@ -168,7 +168,7 @@ fn select(
 
 /// Applies the preferences, weakest first.
 fn order(request: Request<'_>, choice: &mut Choice) {
-    let Request { state, members, subject: (name, server), .. } = request;
+    let Request { state, load, members, subject: (name, server), .. } = request;
     if preference::settle_time(state, members).is_some() {
         choice.fit.sort_by_cached_key(|machine| preference::shortfall(state, members, machine));
     }
@@ -201,6 +201,17 @@ fn order(request: Request<'_>, choice: &mut Choice) {
             // It stays a last resort, because what it lacked may have arrived since.
             Readiness::Lacking(_) => choice.fit[index..].rotate_left(1),
         }
+    }
+
+    // With real starts, a server passes over a machine whose start slots are full.
+    if load.starts_are_instant {
+        choice.fit.sort_by_cached_key(|machine| load.start_waves(state, machine));
+    }
+
+    // A machine without the disk stays a last resort, because something may yet create the device. So after a failure it
+    // gets its turn.
+    if !has_failed && members.iter().any(|(member, _)| state.has_disks(member)) {
+        choice.fit.sort_by_cached_key(|machine| missing_device(state, name, machine).is_some());
     }
 
     // A machine that has come back has everything that the server needs.

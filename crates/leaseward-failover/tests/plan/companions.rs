@@ -15,6 +15,7 @@ use leaseward_state::service::{Activation, MigrationPolicy, ServiceAction, Servi
 use leaseward_state::{Command, Reply, ServiceName, Term};
 
 use crate::run::{add_address, relate};
+use crate::standbys::missing;
 use crate::world::{Rng, World, machine, machines, ms, server};
 
 const HOSTS: [(&str, &str); 3] = [("a", "m1"), ("b", "m2"), ("c", "m3")];
@@ -345,4 +346,24 @@ fn address_stays_with_its_service_under_random_faults() {
         fixture.run(60_000);
         assert_eq!(fixture.world.machine_of("ip"), Some(fixture.order().unwrap().machine.to_string()), "seed {seed}");
     }
+}
+
+#[test]
+fn companion_has_a_standby_only_where_a_host_of_its_service_runs() {
+    let mut fixture = Fixture::new();
+    fixture.world.set_wanted("b", Wanted::Stopped);
+    fixture.run(0);
+    assert_eq!(missing(&fixture.world), "");
+    fixture.world.close("m3");
+    assert_eq!(missing(&fixture.world), "ip: m2: no host of service db runs there; m3: its agent is not connected");
+
+    // With one host on one machine, nobody expects a failover.
+    fixture.act(put_service(&["a"]));
+    assert_eq!(missing(&fixture.world), "");
+
+    // The companion follows a host that fails over.
+    fixture.world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
+    assert_eq!(missing(&fixture.world), "");
+    fixture.world.cordon("m2", "repair");
+    assert_eq!(missing(&fixture.world), "a: m2: cordoned: repair\nip: m2: cordoned: repair");
 }

@@ -1,5 +1,6 @@
 //! Compares the planner with an exhaustive search: after the loss of a machine, every server runs if that is possible.
 
+use leaseward_failover::internal::missing_standbys;
 use leaseward_failover::predict::predict_deaths;
 use leaseward_state::server::Server;
 use leaseward_state::{MachineName, ServerName, State};
@@ -195,4 +196,35 @@ fn group_that_no_longer_fits_keeps_no_capacity_for_any_member() {
     world.converge();
     world.add("other", 0, 2, &["m2"]);
     assert_eq!(["db", "other", "api"].map(|name| world.machine_of(name).is_some()), [true, true, false]);
+}
+
+#[test]
+fn standby_is_reported_missing_exactly_if_a_loss_leaves_a_server_down() {
+    let (mut losses, mut fatal, mut wrong) = (0, 0, Vec::new());
+    // In seed 59, a lost server takes the place of a waiting dependent.
+    for seed in crate::seeds(20, 2_000).chain([59]) {
+        let mut before = generate(&mut Rng(seed), seed % 3 == 0);
+        before.converge();
+        if before.state.servers().any(|(_, it)| !it.is_staying()) {
+            continue;
+        }
+
+        let missing = missing_standbys(&before.state);
+        for lost in MACHINES.into_iter().filter(|it| !before.state.orders(&machine(it)).is_empty()) {
+            let world = &mut before.clone();
+            world.close(lost);
+            world.converge();
+            let is_fatal = world.state.servers().any(|(_, it)| !it.is_staying());
+            let is_reported = missing.keys().any(|name| before.machine_of(name.as_str()).as_deref() == Some(lost));
+            (losses, fatal) = (losses + 1, fatal + usize::from(is_fatal));
+            if is_fatal != is_reported {
+                wrong.push(format!("seed {seed} without {lost}: {missing:?}\n{}", world.plan_text()));
+            }
+        }
+    }
+    println!("{fatal} of {losses} losses leave a server down, and {} are misjudged", wrong.len());
+    assert!(fatal >= 3 && losses >= 2 * fatal, "{fatal} of {losses} losses leave a server down");
+
+    // The planner misses a few arrangements that exist.
+    assert!(wrong.len() <= losses / 450, "{} of {losses}:\n{}", wrong.len(), wrong.join("\n"));
 }

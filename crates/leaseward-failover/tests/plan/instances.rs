@@ -17,6 +17,7 @@ use leaseward_state::service::{MigrationPolicy, ServiceAction, ServiceReport, Se
 use leaseward_state::{Command, Reply, ServiceName, Term, UnixMillis};
 
 use crate::run::{add_address, relate};
+use crate::standbys::missing;
 use crate::world::{Rng, World, machine, machines, ms, server};
 
 const ROLLED: &str = "-db.m1 +db.m1@m1 -db.m2 +db.m2@m2 -db.m3 +db.m3@m3";
@@ -450,4 +451,11 @@ fn rollout_and_drain_leave_one_replica_running() {
     fixture.world.uncordon("m3");
     fixture.settle();
     assert_eq!((fixture.commands(), fixture.rollout()), ("v2 v2 v2".into(), InstanceRollout::Idle));
+}
+
+#[test]
+fn instances_need_no_standby() {
+    let mut fixture = Fixture::new();
+    ["m2", "m3"].into_iter().for_each(|name| fixture.world.close(name));
+    assert_eq!((fixture.world.machine_of("db.m1"), missing(&fixture.world)), (Some("m1".into()), String::new()));
 }

@@ -61,6 +61,13 @@ impl Rng {
 
 impl World {
     pub(crate) fn apply(&mut self, command: Command) -> Reply {
+        let reply = self.apply_unchecked(command);
+        self.state.check_invariants().expect("the state is consistent");
+        reply
+    }
+
+    /// For large clusters, because the check visits every server.
+    pub(crate) fn apply_unchecked(&mut self, command: Command) -> Reply {
         let entry = Entry {
             revision: self.state.revision().next(),
             term: Term(1),
@@ -68,9 +75,7 @@ impl World {
             elapsed: ClusterMillis(self.clock),
             request: command.into(),
         };
-        let reply = self.state.apply(&entry).reply;
-        self.state.check_invariants().expect("the state is consistent");
-        reply
+        self.state.apply(&entry).reply
     }
 
     pub(crate) fn clock(&mut self, later_ms: u64) {

@@ -76,7 +76,16 @@ fn all_stop(state: &leaseward_state::State) -> Vec<ServerPrediction> {
     let stop = |(name, server): (&ServerName, &Server)| {
         let (from, why_not) =
             (Some(server.assignment()?.machine.clone()), Some("the cluster has no quorum".to_owned()));
-        Some(ServerPrediction { server: name.clone(), from, to: None, wait_ms: None, start_ms: None, why_not })
+        Some(ServerPrediction {
+            server: name.clone(),
+            from,
+            to: None,
+            wait_ms: None,
+            start_ms: None,
+            why_not,
+            fence_hook: None,
+            queue: None,
+        })
     };
     state.servers().filter_map(stop).collect()
 }

@@ -1,6 +1,6 @@
 //! Renders the planner's predictions for dry runs and what-if queries.
 
-use leaseward_failover::predict::{Prediction as ServerPrediction, last_stop_ms};
+use leaseward_failover::predict::{Estimate, Prediction as ServerPrediction, last_stop_ms};
 use leaseward_state::State;
 use leaseward_state::internal::timed_spec;
 
@@ -25,13 +25,15 @@ pub(crate) fn prediction(state: &State, event: String, predictions: &[ServerPred
         (0, _) => "no server would change".to_owned(),
         (changed, longest) => {
             let gap = longest.map_or_else(String::new, |(ms, change)| {
-                let bound = if is_stop_unknown(state, change) { "unknown, up to " } else { "" };
+                let bound = if is_stop_unknown(state, change) || is_limit(change) { "unknown, up to " } else { "" };
                 format!("; longest downtime {bound}{}", Duration::from_millis(ms))
             });
             let noun = if changed == 1 { "server" } else { "servers" };
             format!("{changed} {noun} would change: {moved} would move, {unplaced} would be unplaced{gap}")
         }
     };
+    let needs_hook = predictions.iter().any(|change| change.to.is_some() && change.fence_hook.is_some());
+    let sentence = if needs_hook { format!("{sentence} if the fence hook succeeds") } else { sentence };
     let sentence = if stuck == 0 { sentence } else { format!("{sentence}; {stuck} could not move") };
     Prediction { revision: state.revision().into(), event, sentence, servers }
 }
@@ -48,8 +50,27 @@ fn is_stop_unknown(state: &State, change: &ServerPrediction) -> bool {
     limit.is_some() && change.wait_ms == limit && last_stop_ms(state, name).is_none()
 }
 
+/// Returns whether the wait includes a timeout in place of a measured time.
+fn is_limit(change: &ServerPrediction) -> bool {
+    change.fence_hook.iter().chain(&change.queue).any(|part| part.is_limit)
+}
+
+/// Returns the parts of the wait that an operator can shorten, as the end of a sentence.
+fn wait_parts(change: &ServerPrediction) -> String {
+    let part = |estimate: Option<Estimate>, what: &str| {
+        let Estimate { ms, is_limit } = estimate?;
+        Some(format!("{}{} {what}", if is_limit { "up to " } else { "" }, Duration::from_millis(ms)))
+    };
+    let parts = [
+        part(change.queue, "behind other starts"),
+        part(change.fence_hook, "for the fence hook, which is assumed to succeed"),
+    ];
+    let parts: Vec<_> = parts.into_iter().flatten().collect();
+    if parts.is_empty() { String::new() } else { format!("; the wait includes {}", parts.join(" and ")) }
+}
+
 fn predicted(state: &State, change: &ServerPrediction) -> Predicted {
-    let ServerPrediction { server, from, to, wait_ms, start_ms, why_not } = change;
+    let ServerPrediction { server, from, to, wait_ms, start_ms, why_not, .. } = change;
     let (wait, start) = (wait_ms.map(Duration::from_millis), start_ms.map(Duration::from_millis));
     let transition = match (from, to) {
         (_, Some(to)) if is_stuck(change) => format!("{server} stays on {to}"),
@@ -70,8 +91,11 @@ fn predicted(state: &State, change: &ServerPrediction) -> Predicted {
             let start = start.map_or("an unknown start time".to_owned(), |start| format!("{start} to start"));
             format!(", out of service for an unknown stop time of at most {wait}, plus {start}")
         }
-        (Some(_), Some(wait), Some(start)) => format!(", out of service for about {wait}, plus {start} to start"),
-        (Some(_), Some(wait), None) => format!(", out of service for about {wait}, plus an unknown start time"),
+        (Some(_), Some(wait), start) => {
+            let bound = if is_limit(change) { "up to" } else { "about" };
+            let start = start.map_or("an unknown start time".to_owned(), |start| format!("{start} to start"));
+            format!(", out of service for {bound} {wait}, plus {start}{}", wait_parts(change))
+        }
     };
     let reason = match why_not {
         Some(reason) if is_stuck(change) => format!(": {reason}"),
