@@ -1,5 +1,6 @@
 //! Applies the files of `config/examples` with the real programs, changing only the paths of the databases.
 
+mod fence;
 mod hooks;
 mod replicas;
 

@@ -1,4 +1,4 @@
-//! Runs the sample hooks and the agent check against HAProxy, ipmitool and an OCF agent.
+//! Runs the sample hooks and the agent check against HAProxy and an OCF agent.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use leaseward::readiness::Readiness;
 use super::Machines;
 
 /// Returns a hook's exit code.
-fn hook(site: &Machines, variables: &str, line: &str) -> String {
+pub(super) fn hook(site: &Machines, variables: &str, line: &str) -> String {
     site.works(&format!("set +e; {variables} timeout 30 /etc/leaseward/hooks/{line} >>log/hooks 2>&1; echo $?"))
 }
 
@@ -78,27 +78,6 @@ async fn agent_check_ends_its_own_drain_but_not_an_operators() {
     run_agent(".*,0 0,1 0").await;
     site.works("rm drained");
     run_agent("0 1,0 1,0 1,1 1").await;
-}
-
-#[tokio::test]
-async fn ipmi_fence_succeeds_only_when_the_power_is_off() {
-    let Some(site) = Machines::client(&["ipmitool", "ipmi_sim"]) else { return };
-    site.write(
-        "lan.conf",
-        "name \"bmc\"\nset_working_mc 0x20\nstartlan 1\naddr 127.0.0.1 623\npriv_limit admin\n\
-         guid a123456789abcdefa123456789abcdef\nendlan\nchassis_control \"sh ./chassis\"\n\
-         user 2 true \"admin\" \"secret\" admin 10",
-    );
-    site.write("board", "mc_setbmc 0x20\nmc_add 0x20 0 no-device-sdrs 0x23 9 8 0x9f 0x1291 0xf02\nmc_enable 0x20");
-    site.write("chassis", "case $1 in get) echo power:$(cat power) ;; set) [ -e stuck ] || echo $3 >power ;; esac");
-    site.works("echo 1 >power; touch stuck; ipmi_sim -c lan.conf -f board -s . -n >log/bmc 2>&1 &");
-    site.until("ss -lun | grep :623").await;
-    let fence =
-        |login| hook(&site, &format!("IPMI_CIPHER=3 IPMI_TRIES=2 IPMI_PASSWORD={login}"), "fence-ipmi 127.0.0.1 fence");
-    assert_eq!(["wrong", "secret IPMI_USER=wrong", "secret"].map(fence), ["3", "3", "1"]);
-    site.works("rm stuck");
-    assert_eq!(["secret", "secret"].map(fence), ["0", "0"]);
-    assert_eq!(site.works("cat power"), "0");
 }
 
 #[test]
