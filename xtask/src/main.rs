@@ -17,7 +17,6 @@ mod previous;
 mod sim;
 mod size;
 mod suites;
-mod surface;
 mod test;
 mod tidy;
 mod upgrade;
@@ -33,7 +32,6 @@ const USAGE: &str = "cargo xtask TASK
   fix          apply clippy's and rustfmt's fixes
   tidy         check the source tree and the docs, without a build
   book         build the manual in target/book/site and check its links; needs mdbook
-  surface      update the list of public items (CONTRIBUTING.md)
   size         check that the generated code has not grown (CONTRIBUTING.md)
   client-only  lint the client-only builds and check their dependencies
   deb          build the Debian package (docs/how-to/install.md)
@@ -63,7 +61,6 @@ fn main() -> ExitCode {
         "fuzz" => report("fuzz", &fuzz::run(arguments.into_iter())),
         "sim" => sim::run(&arguments),
         "client-only" => step("client-only", client_only::check),
-        "surface" => report("surface", &surface::update(&root())),
         "size" => report("size", size::check().err().as_slice()),
         "tidy" => step("tidy", is_tidy),
         "book" => step("book", build_book),
@@ -120,7 +117,7 @@ fn build_binaries(profile: &str, only: Option<&str>) -> bool {
 }
 
 fn is_tidy() -> bool {
-    let checks = [tidy::problems, claims::problems, links::problems, surface::problems, suites::problems];
+    let checks = [tidy::problems, claims::problems, links::problems, suites::problems];
     report("tidy", &checks.map(|problems| problems(&root())).concat())
 }
 

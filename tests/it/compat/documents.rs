@@ -1,6 +1,7 @@
 //! Starts nodes from what the releases since 07c39ee1 stored: documents in CBOR, keys, replicas, notifications and
 //! template inputs. Since 9a650033 they also have problems, watched followers and scheduled backups. Since 14e99d1f
-//! they have an address with a prefix, a disk that is mounted without the lease, and a lost quorum.
+//! they have an address with a prefix, a disk that is mounted without the lease, and a lost quorum. Since 3936adf4
+//! they have a retried server, a preference check, hooks without `success_codes`, and a lost server with a fence hook.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -38,6 +39,10 @@ impl Node {
         self.release != "07c39ee1"
     }
 
+    fn has_level_30(&self) -> bool {
+        !matches!(self.release, "07c39ee1" | "9a650033" | "14e99d1f")
+    }
+
     async fn etcd(&self, call: &str, body: &str) -> Value {
         let line = etcd_call(self.etcd, "admin.token", call, body);
         self.site.until(&format!("{line} >response")).await;
@@ -50,7 +55,7 @@ impl Node {
         // First, because the etcd leases expire after a minute.
         let keys = self.etcd("kv/range", r#"{"key": "AA==", "range_end": "AA=="}"#).await;
         assert_eq!(keys["kvs"], self.recorded_json("keys.json"));
-        assert_eq!(self.site.works("leaseward kv status -o field=.quota_bytes"), (64 << 20).to_string());
+        self.site.until(&format!("leaseward kv status -o field=.quota_bytes | grep -x {}", 64 << 20)).await;
     }
 
     async fn check_etcd_leases_and_history(&self) {
@@ -125,6 +130,18 @@ impl Node {
         check_objects(&self.site, self.release).await;
         self.check_template_inputs().await;
         self.check_replicas().await;
+        if self.has_level_30() {
+            // The `pre_start` hook of `lenient` lists no success codes, and exits with 4.
+            self.site.works("leaseward server start lenient; leaseward server start preferred");
+        }
+    }
+
+    /// The stored fence hook lists no success codes, and exits with 4. That proves nothing, so the hook runs again.
+    async fn check_fence_hook(&self) {
+        for _ in 0..2 {
+            self.site.works("rm n1/fence/lost.fence");
+            self.site.until("test -e n1/fence/lost.fence").await;
+        }
     }
 
     /// A problem that lasts through an upgrade keeps its identity and its start.
@@ -169,6 +186,10 @@ impl Node {
         if self.has_level_28() {
             self.check_scheduled_backup().await;
         }
+        if self.has_level_30() {
+            self.check_fence_hook().await;
+            self.site.works("leaseward token revoke alice --yes 2>&1 | grep 'join token spare'");
+        }
     }
 }
 
@@ -201,6 +222,11 @@ macro_rules! for_each_release {
             #[tokio::test]
             async fn from_14e99d1f() {
                 super::$test("14e99d1f").await;
+            }
+
+            #[tokio::test]
+            async fn from_3936adf4() {
+                super::$test("3936adf4").await;
             }
         }
     )+};
@@ -247,6 +273,11 @@ async fn scheduled_backup_of_14e99d1f_is_restored_with_its_ca() {
     restore_scheduled_backup("14e99d1f").await;
 }
 
+#[tokio::test]
+async fn scheduled_backup_of_3936adf4_is_restored_with_its_ca() {
+    restore_scheduled_backup("3936adf4").await;
+}
+
 /// Nothing of the node is left, and the client still trusts only the recorded CA.
 async fn restore_scheduled_backup(release: &'static str) {
     let Some(node) = Node::new(release, "raft", "") else { return };
@@ -266,5 +297,7 @@ async fn every_spec_key_is_still_accepted_and_equals_its_stored_value(release: &
     site.works(&format!("tar --no-same-owner -xpzf {}", recorded(release).join("every-key.tar.gz").display()));
     site.start("n1");
     site.until(&format!("leaseward server get web --addr {api}")).await;
+    // The default is now `[0]`, which is safe. This is the changelog's step for a hook that needs the old one.
+    site.works("sed -i '/^hooks.pre_start.command/a hooks.pre_start.success_codes = [0, 4]' specs/servers/web.toml");
     site.works(&format!("leaseward diff -f specs --addr {api}"));
 }

@@ -304,3 +304,14 @@ async fn from_14e99d1f_on_postgres_nothing_restarts() {
     let Some(postgres) = Postgres::new().await else { return };
     upgrade_site("14e99d1f", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn from_3936adf4_on_raft_nothing_restarts() {
+    upgrade_site("3936adf4", "", &["n1", "n2", "n3"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn from_3936adf4_on_postgres_nothing_restarts() {
+    let Some(postgres) = Postgres::new().await else { return };
+    upgrade_site("3936adf4", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
+}

@@ -9,7 +9,7 @@ install_on_m1() {
     on m1 dpkg --install leaseward.deb >log 2>&1
 }
 
-# `tests/compat/record` runs this with a release's binary. It writes to the directory LEASEWARD_RECORDING.
+# Run this with a release's binary in LEASEWARD_BIN. It writes to the directory LEASEWARD_RECORDING.
 scenario_record() {
     local out=${LEASEWARD_RECORDING:?}
     install_on_m1
