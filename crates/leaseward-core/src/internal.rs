@@ -42,18 +42,18 @@ pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
 /// The list of problems, and the descriptions that it shares with the API's views.
 pub mod problems {
     pub use crate::problems::advice::{
-        check_timeout_warning, database_risks, fence_hook_warning, open_access_warning, reload_warning,
-        reload_warning_among,
+        check_timeout_warning, database_risks, open_access_warning, reload_warning, reload_warning_among,
     };
+    pub use crate::problems::fencing::fencing_problems;
     pub use crate::problems::kinds::{KINDS, Kind};
     pub use crate::problems::objects::{OVERDUE_MS, overdue_ms, restore_wait};
     pub use crate::problems::servers::{
         fit_counts, halt, is_reported_failed, is_stuck, is_unreachable, link_outage, status_text,
     };
     pub use crate::problems::services::{ServiceStage, force_command, replica_failure, service_status};
-    pub use crate::problems::survey::{NodeResponse, Survey, SurveyedNode};
     pub use crate::problems::text::duration_text;
     pub use crate::problems::{Sources, list};
+    pub use crate::survey::{NodeResponse, Survey, SurveyedNode};
 }
 
 /// Like [`Cluster::with_client`], with a name that does not depend on the process ID.

@@ -62,6 +62,8 @@ mod server;
 #[cfg(feature = "server")]
 mod service;
 #[cfg(feature = "server")]
+mod survey;
+#[cfg(feature = "server")]
 pub mod testing;
 #[cfg(feature = "server")]
 pub mod voter;

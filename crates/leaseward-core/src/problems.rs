@@ -3,7 +3,7 @@
 //! To add a problem, define its kind in `kinds.rs`, return it from one of the finders, and describe it in
 //! `docs/reference/problems.md`. What only a node itself can know belongs in `local.rs`.
 //!
-//! 1. `survey.rs` asks every node for its status.
+//! 1. `../survey.rs` asks every node for its status.
 //! 2. [`find`] derives the problems from the survey and the state. Any node can, also without a leader.
 //! 3. The leader records when each began, and announces it: see `notify/tracker.rs`.
 //! 4. [`list`] adds the recorded times.
@@ -12,6 +12,8 @@
 
 pub(crate) mod advice;
 mod backups;
+mod fence_check;
+pub(crate) mod fencing;
 pub(crate) mod kinds;
 pub(crate) mod links;
 pub(crate) mod local;
@@ -22,7 +24,6 @@ pub(crate) mod servers;
 pub(crate) mod services;
 mod sites;
 mod strays;
-pub(crate) mod survey;
 pub(crate) mod text;
 mod tokens;
 
@@ -33,7 +34,7 @@ use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::internal::notify::{Problem, recorded_problems};
 use leaseward_state::{SetName, State, UnixMillis};
 
-use self::survey::Survey;
+use crate::survey::Survey;
 
 /// What the problems are derived from.
 #[derive(Clone, Copy)]
@@ -56,6 +57,7 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     let now_ms = wall_millis();
     let mut problems = Vec::from_iter((!sources.has_leader).then(|| nodes::no_leader(replica, now_ms)));
     problems.extend(servers::find(state, now_ms));
+    problems.extend(fencing::find(replica, state, survey));
     problems.extend(nodes::find(survey, state, replica.leasing().database.is_some()));
     problems.extend(sites::find(survey, state).into_iter().filter(|_| replica.leasing().database.is_none()));
     problems.extend(backups::find(survey, now_ms));
@@ -69,7 +71,8 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     // Several nodes can report the same problem.
     let mut ids = BTreeSet::new();
     problems.retain(|problem| ids.insert(problem.id()));
-    problems.sort_by_key(|problem| (problem.severity, !problem.degrades));
+    // A lost machine leaves many servers without a standby, and the cause should come first.
+    problems.sort_by_key(|it| (it.severity, !it.degrades, it.kind == kinds::NO_FIT_STANDBY.name));
     problems
 }
 

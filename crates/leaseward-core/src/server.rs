@@ -12,8 +12,10 @@
 //! 5. `server/agent/grants.rs` extends the deadline after each renewal. Without renewals, the agent stops the server at
 //!    the time that `server/outage.rs` gives, and the kernel kills what remains at the deadline.
 //! 6. The leader ends the session. The planner waits for the grace period or a proof of death, such as one from
-//!    `server/leader/fence_hook.rs`, and continues at step 2.
+//!    `server/leader/fence_hook.rs`, and continues at step 2. `server/leader/reset.rs` brings this about for a machine
+//!    that stays connected, but cannot end a server.
 
 pub(crate) mod agent;
+pub(crate) mod host;
 pub(crate) mod leader;
 pub mod outage;

@@ -88,7 +88,8 @@ impl Voter {
             tasks.spawn(content.clone().catch_up());
             tasks.spawn(content.clone().maintain_durable_store());
             tasks.spawn(audit_log::run(replica.published(), settings_data.clone()));
-            tasks.spawn(crate::problems::local::run(replica.clone(), Hosting::of(&settings_data)));
+            let (hosting, fence_dir) = (Hosting::of(&settings_data), settings_data.join(FENCE_DIR));
+            tasks.spawn(crate::problems::local::run(replica.clone(), hosting, fence_dir));
             tasks.spawn(crate::problems::links::watch_links(replica.clone()));
             tasks.spawn(crate::problems::quorum::watch_quorum(replica.clone(), settings_data.clone()));
             tasks.spawn(lead(replica.clone(), content, settings_data));

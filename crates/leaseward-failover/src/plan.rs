@@ -2,7 +2,8 @@
 //!
 //! Invariant: a server is placed only after its previous instance is proven dead, or after the full grace period
 //! since its machine's session ended. The leader measures that period on its own clock, from when it observed the
-//! end, and a new leader starts over. Policy limits can only lengthen the wait.
+//! end. It starts over under a new leader, and after the machine was connected again.
+//! Policy limits can only lengthen the wait.
 
 mod backoff;
 mod companions;
@@ -18,7 +19,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_state::internal::{failure_budget, server_grace_ms, unit_of};
+use leaseward_state::internal::{failure_budget, grace_runs, server_grace_ms, unit_of};
 use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Server, ServerKind};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
 
@@ -49,7 +50,7 @@ impl LeaderObservations {
         let expired: BTreeMap<_, _> = state
             .servers()
             .filter_map(|(name, server)| match &server.placement {
-                Placement::Expired(expired) => Some(((name.clone(), expired.token), now)),
+                Placement::Expired(expired) => grace_runs(state, name).then(|| ((name.clone(), expired.token), now)),
                 _ => backoff::failed_token(server).map(|token| ((name.clone(), token), now)),
             })
             .collect();
@@ -163,7 +164,7 @@ fn fenced(state: &State, observed: &LeaderObservations, now: Duration, name: &Se
     if let Some(proof) = &expired.fence {
         return Fenced::Yes(proof.clone());
     }
-    let Some(grace_ms) = server_grace_ms(state, name, expired.earned) else {
+    let Some(grace_ms) = server_grace_ms(state, name, expired.earned).filter(|_| grace_runs(state, name)) else {
         return Fenced::Never;
     };
 

@@ -47,9 +47,9 @@ mod view;
 
 pub use api::Api;
 pub use content::{Backup, Base, Content, ContentError, Ready};
-pub use desired::delegation::delegation_warning;
+pub use desired::delegation::fence_warning;
 pub use extract::can_be_tried;
-pub use leaseward_core::internal::problems::{fence_hook_warning, open_access_warning, reload_warning};
+pub use leaseward_core::internal::problems::{open_access_warning, reload_warning};
 pub use legacy::server::server;
 pub use listener::embedded::{HttpServer, serve_embedded};
 pub use listener::local::serve_local;

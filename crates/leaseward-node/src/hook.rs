@@ -11,6 +11,7 @@
 //! - Processes left by a hook that exits on its own keep running, because a mount may need a daemon. They are
 //!   reported.
 
+pub mod fence;
 pub(crate) mod guard;
 pub(crate) mod outcome;
 mod output;
@@ -22,12 +23,10 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use leaseward_os::internal::{Account, clean_command, spawn_blocking};
-use leaseward_state::name::ServerName;
 use leaseward_state::server::{Hook, HookStep};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -46,6 +45,7 @@ use crate::shim::{DEFAULT_PATH, launch};
 use guard::Guard;
 use time::HookDeadline;
 
+pub use fence::{kill_fence_leftovers, run_fence_until};
 pub use outcome::HookOutcome;
 
 pub(crate) use guard::{HOOK_GUARD_ROLE, serve as guard};
@@ -107,56 +107,6 @@ pub(crate) struct Program {
     pub(crate) record: PathBuf,
     /// The executable of the timeout guard, if the program has one.
     pub(crate) guard: Option<launch::Program>,
-}
-
-/// Runs a server's fence hook, which must ensure that a lost machine can no longer run the server, for example by
-/// cutting its power, network or storage. The record and the output are kept in `dir`, as `<server>.hook` and
-/// `<server>.fence`. If the call is cancelled, the hook keeps running, and is killed before the next one starts.
-///
-/// # Errors
-/// Why the hook failed or timed out. Nothing is proven then.
-pub async fn run_fence(
-    server: &ServerName,
-    hook: &Hook,
-    environment: BTreeMap<String, String>,
-    dir: &Path,
-) -> Result<(), String> {
-    run_fence_until(server, hook, environment, dir, std::future::pending()).await
-}
-
-/// As [`run_fence`], but kills the hook's process tree once `cancelled` completes, and returns when that is dead.
-///
-/// # Errors
-/// As [`run_fence`].
-pub async fn run_fence_until(
-    server: &ServerName,
-    hook: &Hook,
-    environment: BTreeMap<String, String>,
-    dir: &Path,
-    cancelled: impl Future<Output = ()>,
-) -> Result<(), String> {
-    let (log, record) = (dir.join(format!("{server}.fence")), dir.join(format!("{server}.hook")));
-    let (cancel, until) = watch::channel(BootInstant(u64::MAX));
-    let mut run = pin!(StandaloneHook { step: HookStep::Fence, hook, environment, log, record }.run_until(Some(until)));
-    tokio::select! {
-        biased;
-        () = cancelled => drop(cancel.send(BootInstant(0))),
-        outcome = &mut run => return outcome,
-    }
-    run.await
-}
-
-/// Kills the fence hooks that an earlier process of this node left running.
-pub async fn kill_fence_leftovers(dir: &Path) {
-    let dir = dir.to_owned();
-    let records = spawn_blocking(move || Vec::from_iter(std::fs::read_dir(dir).into_iter().flatten().flatten())).await;
-    for record in records.unwrap_or_default().iter().map(std::fs::DirEntry::path) {
-        if record.extension().is_some_and(|extension| extension == "hook")
-            && let Err(why) = kill_leftovers(record).await
-        {
-            warn!(why, "cannot kill a fence hook of an earlier run");
-        }
-    }
 }
 
 /// A hook that is not tied to a run of its server: `prepare` or `fence`.

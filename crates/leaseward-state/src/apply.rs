@@ -157,7 +157,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
             NamedCommand::Kv(command) => apply_kv(state, command, None),
             NamedCommand::KeyToken(command) => create_key_token(state, command, events),
             NamedCommand::Notify(command) => apply_notify(state, command, events),
-            NamedCommand::Machine(command) => crate::machine::apply::apply_machine(state, command),
+            NamedCommand::Machine(command) => crate::machine::apply::apply_machine(state, command, events),
             NamedCommand::Server(command) => crate::server::apply::named::apply(state, command, events),
             NamedCommand::KeyHistory(command) => crate::policy::apply::set_key_history(state, &command.0, events),
             NamedCommand::Drain(command) => apply_drain(state, command, events),

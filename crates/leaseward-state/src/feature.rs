@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 30;
+pub const FEATURE_LEVEL: u32 = 31;
 
 /// From this level on, only a successor of the last agent ([`crate::session::Incarnation::follows`]) supersedes its
 /// session and has its sweep trusted. Earlier releases chose instance numbers at random.
@@ -251,3 +251,8 @@ pub const IDLE_POLLS: u32 = 30;
 
 /// From this level on, the next machine of a companion probes its addresses while the service moves there.
 pub(crate) const EARLY_PROBES: u32 = 30;
+
+/// From this level on, a disk has one user, only a proof frees what outlives its processes, and the leader has a
+/// connected machine reset if its storage is dead.
+#[doc(hidden)]
+pub const PROOFS: u32 = 31;

@@ -29,6 +29,7 @@ pub use crate::machine::fence::query::{Return, awaited_return, fence_run, fence_
 pub use crate::machine::host::HostConflict;
 pub use crate::machine::poll::{MachinePoll, MachineView, NodeHealth, NodeHealthPoll, SetOrder, VersionOrder};
 pub use crate::machine::query::{host_conflicts, unconfirmed_claim};
+pub use crate::machine::reset::{Reset, ResetObstacle, ResetStep};
 pub use crate::named_polls::NamedPoll;
 pub use crate::plain_errors::{plain_tls_error, plain_type_error};
 pub use crate::policy::history::{HistoryLimits, KeyHistory, SetKeyHistory};
@@ -41,11 +42,13 @@ pub use crate::server::held_mounts::query::{MountPin, failed_move, held_on, moun
 pub use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name};
 pub use crate::server::marks::{HeldMounts, ServerCommand};
 pub use crate::server::poll::TeardownPoll;
+pub use crate::server::proof::{StuckInstance, fence_error, grace_runs, server_grace_ms, stuck_instance};
 pub use crate::server::query::{is_pruned, is_serving, resumes_on};
 pub use crate::server::rearrange::{Departure, PlannedMove, Rearrange, Violation};
 pub use crate::server::retry::Retrying;
 pub use crate::server::retry::query::{failure_budget, failure_of, has_failure_limit, is_retried, retrying};
 pub use crate::server::spec::{InheritedTimeouts, ServerExtension};
+pub use crate::server::survivor::Survivor;
 pub use crate::service::poll::ServicePoll;
 pub use crate::service::query::{service_crashes, service_is_retried};
 pub use crate::service::replication::command::{DutyResult, ReplicaAction, ReplicaCommand};
@@ -72,7 +75,7 @@ pub use crate::unit::poll::{MountOrder, UnitOrders, UnitServer, UnitsPoll};
 pub use crate::unit::query::mounts::{StrayMount, disk_servers, stray_mounts};
 pub use crate::unit::query::timeouts::{inherited_timeouts, timed_spec};
 pub use crate::unit::query::{
-    UNIT_GRACE_MS, UnitObstacle, server_grace_ms, unit_obstacle, unit_of, unit_reports, unit_servers, unit_wait,
+    UNIT_GRACE_MS, UnitObstacle, unit_obstacle, unit_of, unit_reports, unit_servers, unit_wait,
 };
 pub use crate::unit::spec::{check_name as check_unit_name, check_unit};
 pub use crate::unit::timeouts::UnitTimeouts;

@@ -11,6 +11,7 @@ pub(crate) mod fence;
 pub(crate) mod host;
 pub(crate) mod poll;
 pub(crate) mod query;
+pub(crate) mod reset;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -111,6 +112,7 @@ pub(crate) struct Machines {
     /// The latest request of each machine's session for a TTL.
     ttl_changes: Table<MachineName, Arc<host::TtlChange>>,
     fence_runs: Table<MachineName, Arc<fence::FenceRun>>,
+    resets: Table<MachineName, Arc<reset::Reset>>,
     drains: Table<MachineName, Arc<DrainProgress>>,
     /// By the entry that ended the drain. Kept at least as long as that entry's events.
     drain_outcomes: Table<(MachineName, Revision), Arc<DrainOutcome>>,

@@ -170,6 +170,22 @@ pub enum SafetyRule {
     SweepComplete,
     /// An agent that cannot renew stops its servers before the kernel kills them.
     StopInTime,
+    /// Two servers do not use one exclusive disk on different machines.
+    DiskUsers,
+    /// A server does not start while a program has its disk open exclusively on another candidate.
+    DiskRepair,
+    /// A mount that cannot be released keeps its prerequisites running on that machine.
+    HeldVolume,
+    /// A disk, an OCF resource and whatever a fence hook guards move only on a proof.
+    ProofOnly,
+    /// No grace period elapses for a mount or a resource while its machine is connected.
+    ConnectedAgent,
+    /// The leader resets a connected machine that cannot end a server.
+    Reset,
+    /// A machine's other work is handed over before its reset.
+    ResetHandOver,
+    /// No machine is reset at the cost of the quorum.
+    ResetQuorum,
 }
 
 #[cfg(feature = "mutants")]

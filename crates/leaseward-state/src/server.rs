@@ -20,6 +20,7 @@
 //!
 //! `instance.rs` and `apply/instances.rs` turn a per-machine server into one ordinary server for each machine.
 //! `rearrange.rs` and `apply/rearrange.rs` displace servers, and move those that violate their placement rules.
+//! `survivor.rs` and `proof.rs` decide when elapsed time may stand in for a proof of death.
 //! `retry.rs` follows a server that has failed everywhere, and `held_mounts.rs` one whose mounts cannot be released.
 
 pub(crate) mod apply;
@@ -31,12 +32,14 @@ pub(crate) mod instance;
 pub(crate) mod marks;
 mod options;
 pub(crate) mod poll;
+pub(crate) mod proof;
 pub(crate) mod query;
 pub(crate) mod rearrange;
 mod relations;
 pub(crate) mod retry;
 mod signal;
 pub(crate) mod spec;
+pub(crate) mod survivor;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -364,6 +367,23 @@ pub enum ServerStatus {
         /// The cause.
         why: String,
     },
+}
+
+impl ServerStatus {
+    /// The step of [`Self::Stuck`] while the agent cannot end the server, for example a process that survives SIGKILL.
+    pub const KILL_STEP: &str = "kill";
+    /// The step of [`Self::Stuck`] while the agent cannot release a file system whose storage has failed.
+    pub const DEAD_STORAGE_STEP: &str = "dead storage";
+
+    /// Returns the cause, if the agent is stuck on something that only a reset of the machine is sure to end. A healthy
+    /// mount that is merely busy is no such thing.
+    #[must_use]
+    pub fn needs_reset(&self) -> Option<&str> {
+        match self {
+            Self::Stuck { step, why } if step == Self::KILL_STEP || step == Self::DEAD_STORAGE_STEP => Some(why),
+            _ => None,
+        }
+    }
 }
 
 /// An assignment whose session has ended.

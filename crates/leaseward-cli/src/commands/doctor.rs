@@ -9,6 +9,7 @@
 
 mod certificate;
 mod fence;
+mod fence_hook;
 mod leasing;
 mod node;
 mod progress;

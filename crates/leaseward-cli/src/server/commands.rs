@@ -332,8 +332,7 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String
 /// Prints warnings about a spec, and about the reloads of its config sets.
 async fn warn_about_spec(session: &Session, name: &str, spec: &ServerSpec, is_unit: bool) {
     let mut warnings = vec![
-        leaseward_http::fence_hook_warning(name, spec),
-        leaseward_http::delegation_warning(name, spec),
+        leaseward_http::fence_warning(name, spec),
         leaseward_http::internal::variable_warning(name, spec),
         leaseward_http::internal::check_timeout_warning(name, spec),
     ];

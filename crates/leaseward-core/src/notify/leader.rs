@@ -26,8 +26,8 @@ use super::tracker::{Round, Tracker};
 use crate::leader::LeaderContext;
 use crate::limits::{OBSERVATIONS_MAX, PROBLEM_ROUND, PROBLEM_ROUND_MAX};
 use crate::problems::quorum::find_loss;
-use crate::problems::survey::Survey;
 use crate::problems::{Sources, find};
+use crate::survey::Survey;
 use crate::timer::leader::compare;
 
 /// Returns the config versions whose content is lost.

@@ -23,7 +23,7 @@ use leaseward_state::{Revision, State, UnixMillis};
 use crate::limits::{PROBLEM_GONE_AFTER, PROBLEM_GONE_AFTER_MAX, REMIND_CRITICAL_INTERVAL, REMIND_INTERVAL};
 use crate::problems::kinds::SERVER_FLAPPING;
 use crate::problems::services::is_turned_off;
-use crate::problems::survey::Survey;
+use crate::survey::Survey;
 
 /// One check of the cluster.
 pub(super) struct Round<'a> {

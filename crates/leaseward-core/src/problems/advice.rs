@@ -9,7 +9,7 @@ use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::notify::Problem;
 use leaseward_state::internal::unit_of;
 use leaseward_state::policy::VOTERS_MIN_DEFAULT;
-use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
+use leaseward_state::server::{ServerKind, ServerSpec};
 use leaseward_state::{State, UnixMillis};
 
 use super::kinds;
@@ -32,12 +32,6 @@ pub(super) fn find(replica: &Replica, state: &State, nodes: usize, now_ms: u64) 
         problems.push(kinds::LOW_VOTERS_MIN.of_cluster("voters", text, "leaseward policy set voters_min=3"));
     }
 
-    let defined = state.servers().filter(|(name, _)| state.instance(name).is_none());
-    for (name, server) in state.per_machine_servers().chain(defined) {
-        let problem = fence_hook_warning(name.as_str(), &server.spec)
-            .map(|text| kinds::FENCE_HOOK_CODES.of("server", name, text));
-        problems.extend(problem.map(|problem| problem.then(format!("leaseward server get {name} -o toml"))));
-    }
     for (name, set) in state.sets() {
         let servers = state.per_machine_servers().chain(state.servers());
         let servers = servers.map(|(name, server)| (name.as_str(), &server.spec, unit_of(state, name).is_some()));
@@ -123,17 +117,6 @@ pub fn open_access_warning(replica: &Replica) -> Option<String> {
         "access is open: {callers} can run commands and write files as the agent's user (usually root) on every \
          machine; {fix}"
     ))
-}
-
-/// Returns a warning if exit code 4 of a server's fence hook counts as proof by default.
-#[must_use]
-pub fn fence_hook_warning(server: &str, spec: &ServerSpec) -> Option<String> {
-    spec.hooks.get(&HookStep::Fence)?.success_codes().is_none().then(|| {
-        format!(
-            "the fence hook of server {server} counts exit code 4 as proof, which many programs use for a \
-            failure; set `success_codes = [0]`"
-        )
-    })
 }
 
 /// Returns a warning if a server's health check has no time to pass. Released versions accept such a spec.

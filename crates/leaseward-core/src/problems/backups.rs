@@ -6,8 +6,8 @@ use leaseward_state::internal::BackupReport;
 use leaseward_state::internal::notify::Problem;
 
 use super::kinds;
-use super::survey::Survey;
 use super::text::duration_text;
+use crate::survey::Survey;
 
 const LIST_BACKUPS: &str = "leaseward backup ls";
 

@@ -56,6 +56,7 @@ kinds! {
     SERVER_UNREACHABLE = "server_unreachable", Critical, degrades: true, after: 15;
     UNIT_WITHOUT_LEASE = "unit_without_lease", Critical, degrades: true, after: 15;
     MOUNT_WITHOUT_LEASE = "mount_without_lease", Critical, degrades: true, after: 15;
+    DISK_CONFLICT = "disk_conflict", Critical, degrades: true, after: 2;
     SERVICE_DOWN = "service_down", Critical, degrades: true, after: 15;
     SERVICE_HALTED = "service_halted", Critical, degrades: true, after: 2;
     SERVER_FLAPPING = "server_flapping", Warning, degrades: false, after: 15;
@@ -68,6 +69,8 @@ kinds! {
     PREFERENCE_FAILING = "preference_failing", Warning, degrades: true, after: 15;
     INSTANCE_MISSING = "instance_missing", Warning, degrades: true, after: 60;
     NO_FIT_STANDBY = "no_fit_standby", Warning, degrades: true, after: 15;
+    FENCE_MISSING = "fence_missing", Warning, degrades: true, after: 60;
+    FENCE_HOOK_FAILING = "fence_hook_failing", Warning, degrades: true, after: 30;
     UNIT_UNUSABLE = "unit_unusable", Warning, degrades: true, after: 60;
     UNIT_UNSAFE = "unit_unsafe", Warning, degrades: true, after: 60;
     ROLLOUT_BLOCKED = "rollout_blocked", Warning, degrades: true, after: 300;
@@ -95,6 +98,7 @@ kinds! {
     MACHINE_LOST = "machine_lost", Warning, degrades: true, after: 60;
     MACHINE_CLAIMED = "machine_claimed", Warning, degrades: true, after: 15;
     MACHINE_QUARANTINED = "machine_quarantined", Warning, degrades: true, after: 2;
+    MACHINE_STUCK = "machine_stuck", Warning, degrades: true, after: 2;
     MACHINE_DISK = "machine_disk", Warning, degrades: true, after: 15;
     MACHINE_NETWORK = "machine_network", Warning, degrades: true, after: 15;
     DRAIN_FAILED = "drain_failed", Warning, degrades: true, after: 2;
@@ -124,7 +128,7 @@ kinds! {
     CA_ROTATING = "ca_rotating", Info, degrades: false, after: 0;
     BACKUPS_OFF = "backups_off", Info, degrades: false, after: 0;
     LOW_VOTERS_MIN = "low_voters_min", Info, degrades: false, after: 0;
-    FENCE_HOOK_CODES = "fence_hook_codes", Info, degrades: false, after: 0;
+    FENCE_HOOK_AWAITED = "fence_hook_awaited", Info, degrades: false, after: 0;
     RELOAD_UNREACHABLE = "reload_unreachable", Info, degrades: false, after: 0;
     UNIT_TIMEOUT = "unit_timeout", Info, degrades: false, after: 0;
     MACHINE_TAKEN_OVER = "machine_taken_over", Info, degrades: false, after: 0;

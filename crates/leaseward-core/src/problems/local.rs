@@ -1,7 +1,9 @@
 //! Checks what only a node itself can know, and keeps the result for its peers' surveys.
 //!
 //! Any voter may have to notify the receivers after the next election, so each checks their files and commands.
+//! `fence_check.rs` does the same for fence hooks.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use leaseward_node::doctor::program;
@@ -10,16 +12,23 @@ use leaseward_raft::internal::Hosting;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::internal::notify::{Problem, ReceiverName, ReceiverSpec};
 use leaseward_state::{Revision, State};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::advice::expiring;
-use super::kinds;
+use super::{fence_check, kinds};
 use crate::authorities::WARN_MS;
 use crate::limits::{LOCAL_CHECK_INTERVAL, LOCAL_CHECK_PAUSE};
 use crate::webhook::{self, on_own_thread};
 
-/// Runs until the node stops. Cancel safe.
-pub(crate) async fn run(replica: Replica, hosting: Hosting) {
+/// Runs until the node stops. The checks of fence hooks write to `fence_dir`. Cancel safe.
+pub(crate) async fn run(replica: Replica, hosting: Hosting, fence_dir: PathBuf) {
+    // A check of a fence hook can take a minute, which must not delay the others.
+    let (publish, hook_problems) = watch::channel(Vec::new());
+    tokio::join!(fence_check::run(&replica, &fence_dir, &publish), collect(&replica, hosting, hook_problems));
+}
+
+async fn collect(replica: &Replica, hosting: Hosting, mut hook_problems: watch::Receiver<Vec<Problem>>) {
     let mut objects = replica.objects();
     loop {
         let (state, node) = (objects.state(), replica.status().name);
@@ -30,6 +39,7 @@ pub(crate) async fn run(replica: Replica, hosting: Hosting) {
         drop(state);
 
         let mut problems: Vec<_> = replica.earlier_callers().iter().map(|caller| outdated(caller, hosting)).collect();
+        problems.extend(hook_problems.borrow_and_update().iter().cloned());
         for (name, spec) in specs {
             let (receiver, node_name) = (name.clone(), node.clone());
             let mut check = std::pin::pin!(on_own_thread(move || check_receiver(&receiver, &spec, &node_name)));
@@ -52,7 +62,13 @@ pub(crate) async fn run(replica: Replica, hosting: Hosting) {
                 sleep(LOCAL_CHECK_PAUSE).await;
             }
         };
-        tokio::join!(sleep(LOCAL_CHECK_PAUSE), async { timeout(LOCAL_CHECK_INTERVAL, is_outdated).await.ok() });
+        let is_due = async {
+            tokio::select! {
+                _ = timeout(LOCAL_CHECK_INTERVAL, is_outdated) => {}
+                _ = hook_problems.changed() => {}
+            }
+        };
+        tokio::join!(sleep(LOCAL_CHECK_PAUSE), is_due);
     }
 }
 

@@ -6,9 +6,9 @@ use leaseward_state::{Code, State, UnixMillis};
 
 use super::kinds::{self, Kind};
 use super::sites;
-use super::survey::{Survey, SurveyedNode};
 use super::text::duration_text;
 use crate::limits::CLOCK_OFFSET_WARN_MS;
+use crate::survey::{Survey, SurveyedNode};
 
 const LIST_NODES: &str = "leaseward node ls -o wide";
 
@@ -175,7 +175,7 @@ mod tests {
     use leaseward_state::internal::notify::RenewalGap;
 
     use super::*;
-    use crate::problems::survey::NodeResponse;
+    use crate::survey::NodeResponse;
 
     /// `1` votes, `2s` is a standby, `3sx` is one that does not respond, `4l` is a learner, and `5b` is behind.
     fn survey(text: &str) -> Survey {

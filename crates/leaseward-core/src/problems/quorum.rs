@@ -23,9 +23,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::kinds;
-use super::survey::Survey;
 use super::text::{duration_text, time};
 use crate::limits::TTL;
+use crate::survey::Survey;
 
 /// The file in the data directory with the time and the revision of the last renewal.
 const FILE: &str = "last-quorum";

@@ -9,10 +9,10 @@ use leaseward_state::State;
 use leaseward_state::internal::notify::Problem;
 
 use super::kinds;
-use super::survey::{Survey, SurveyedNode};
 use super::text::{and_others, duration_text};
 use crate::limits::RENEWALS_PER_TTL;
 use crate::server::outage::stop_budget;
+use crate::survey::{Survey, SurveyedNode};
 
 /// An election's duration is rounded down to this, so that the noise of a LAN's round trip changes nothing.
 const ELECTION_STEP_MS: u64 = 100;
@@ -135,7 +135,7 @@ mod tests {
     use leaseward_state::{ClusterMillis, Command, Entry, MachineName, Term, UnixMillis};
 
     use super::*;
-    use crate::problems::survey::NodeResponse;
+    use crate::survey::NodeResponse;
 
     /// Adds a machine whose zone is the first letter of its name.
     fn add_machine(state: &mut State, name: &str) {

@@ -6,9 +6,9 @@ use leaseward_state::internal::notify::Problem;
 use leaseward_state::{State, UnixMillis};
 
 use super::kinds;
-use super::survey::Survey;
 use super::text::time;
 use crate::limits::KV_QUOTA_WARN_PERCENT;
+use crate::survey::Survey;
 
 const DAY_MS: u64 = 86_400_000;
 

@@ -1,6 +1,8 @@
-//! Runs the failover planner, which places servers and services, and the fence hooks.
+//! Runs the failover planner, which places servers and services, the fence hooks and the resets of stuck
+//! machines.
 
 pub(crate) mod fence_hook;
+mod reset;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,11 +11,12 @@ use std::time::Duration;
 use leaseward_failover::limits::ORDER_TAKEN_WITHIN;
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, LeaderClock};
+use leaseward_node::hook::fence::FenceTarget;
 use leaseward_node::internal::{kill_fence_leftovers, run_fence_until};
 use leaseward_os::internal::spawn;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_state::order::Order;
-use leaseward_state::server::{HookStep, Placement, ServerStatus};
+use leaseward_state::server::{Placement, ServerStatus};
 use leaseward_state::{Code, MachineName, State, UnixMillis};
 use tokio::sync::watch;
 use tracing::warn;
@@ -42,18 +45,12 @@ pub(crate) async fn run(node: &LeaderContext) {
 /// Runs fence hooks as processes, with their output in `dir`.
 fn process_runner(dir: PathBuf) -> HookRunner {
     Arc::new(move |LostInstance { server, token, machine, address, hook }, cancel| {
-        let environment = [
-            ("LEASEWARD_SERVER", server.to_string()),
-            ("LEASEWARD_MACHINE", machine.to_string()),
-            ("LEASEWARD_MACHINE_ADDRESS", address),
-            ("LEASEWARD_TOKEN", token.to_string()),
-            ("LEASEWARD_STEP", HookStep::Fence.name().to_owned()),
-            ("LEASEWARD_OPERATION_ID", format!("{server}:{token}:fence")),
-        ];
-        let (environment, dir) = (environment.map(|(key, value)| (key.to_owned(), value)).into(), dir.clone());
-
         // The hook has its own task, which outlives the term in order to kill it.
-        let task = spawn(async move { run_fence_until(&server, &hook, environment, &dir, cancel.cancelled()).await });
+        let dir = dir.clone();
+        let task = spawn(async move {
+            let target = FenceTarget { server: &server, machine: machine.as_str(), address: &address };
+            run_fence_until(target, token, &hook, &dir, cancel.cancelled()).await
+        });
         Box::pin(async move { task.await.map_err(|error| error.to_string())? })
     })
 }

@@ -6,6 +6,7 @@
 
 mod arrange;
 pub(super) mod companions;
+mod disks;
 mod displace;
 mod moves;
 mod recover;
@@ -354,6 +355,9 @@ impl<'a> Round<'a> {
 
         // Record the load now, so that the rest of this round does not give the capacity to another server.
         self.load.give(state, &machine, name, server);
+        if !disks::are_checked(self, name, &machine) {
+            return Ok(());
+        }
         let (after, cause) = (server.last_token, cause(server));
         self.plan.commands.push(Command::Assign(Assign {
             server: name.clone(),
@@ -413,9 +417,7 @@ impl<'a> Round<'a> {
                 self.plan.schedule_round(left);
                 Err(format!("waiting for the grace period: {} ms left", left.as_millis()))
             }
-            Fenced::Never => {
-                Err(format!("the instance on {} is not fenced, and no grace period is set", expired.machine))
-            }
+            Fenced::Never => Err(format!("waiting for proof that its instance on {} is dead", expired.machine)),
         }
     }
 

@@ -333,7 +333,7 @@ fn confirm_dead_applies_only_to_a_lost_machine() {
     check(
         &mut world,
         &expect![[r#"
-        a waits: the instance on m1 is not fenced, and no grace period is set
+        a waits: waiting for proof that its instance on m1 is dead
     "#]],
     );
     assert_eq!(world.confirm_dead("m1"), Reply::Done);

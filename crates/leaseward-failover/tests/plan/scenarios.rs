@@ -197,7 +197,7 @@ fn f0_failover_needs_an_explicit_grace_period() {
     check(
         &mut world,
         &expect![[r#"
-            a waits: the instance on m1 is not fenced, and no grace period is set
+            a waits: waiting for proof that its instance on m1 is dead
             b waits: waiting for the grace period: 700 ms left
             again in 700 ms
         "#]],
@@ -207,7 +207,7 @@ fn f0_failover_needs_an_explicit_grace_period() {
         &mut world,
         &expect![[r#"
             assign b to m2 (MachineLost) proof Grace(700)
-            a waits: the instance on m1 is not fenced, and no grace period is set
+            a waits: waiting for proof that its instance on m1 is dead
         "#]],
     );
 }

@@ -1,7 +1,7 @@
 //! An empty cluster in memory, so that specs are validated by the state machine's own rules.
 
 use leaseward_core::internal::check_zone;
-use leaseward_core::internal::problems::{check_timeout_warning, fence_hook_warning, reload_warning_among};
+use leaseward_core::internal::problems::{check_timeout_warning, reload_warning_among};
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::internal::notify::NotifyCommand;
 use leaseward_state::internal::{LeaseCommand, unit_of};
@@ -10,7 +10,7 @@ use leaseward_state::timer::TimerCommand;
 use leaseward_state::{BadName, Command, Entry, Refusal, Reply, ServerName, State, Term};
 
 use super::Spec;
-use super::delegation::delegation_warning;
+use super::delegation::fence_warning;
 use super::variables::variable_warning;
 use crate::model::{Policy, Problem};
 use crate::problem::invalid;
@@ -130,7 +130,7 @@ impl Scratch {
                         "`config` names {set}, but sets/{set}.toml is missing; {name} waits until that set is published"
                     )
                 });
-                let checks = [fence_hook_warning, delegation_warning, variable_warning, check_timeout_warning];
+                let checks = [fence_warning, variable_warning, check_timeout_warning];
                 sets.chain(checks.into_iter().filter_map(|check| check(name, &spec))).collect()
             }
             Spec::Set(file) if is_complete => {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use leaseward_state::server::{Hook, HookStep};
+use leaseward_state::server::HookStep;
 
 /// The meaning of a hook's exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,14 +24,14 @@ pub enum HookOutcome {
 }
 
 impl HookOutcome {
-    /// Returns what an exit code means for a hook that lists no success codes. Codes above 128 stand for signals.
+    /// Returns what an exit code means for a stored hook that lists no success codes. Codes above 128 stand for signals.
     #[must_use]
     pub fn from_exit(step: HookStep, code: i32) -> Self {
         Self::from_exit_with(step, code, None)
     }
 
     pub(super) fn from_exit_with(step: HookStep, code: i32, success_codes: Option<&[u8]>) -> Self {
-        let success_codes = success_codes.unwrap_or(&Hook::DEFAULT_SUCCESS_CODES);
+        let success_codes = success_codes.unwrap_or(step.unlisted_success_codes());
         match code {
             0..128 if success_codes.iter().any(|success| i32::from(*success) == code) => Self::Done,
             2 => Self::WrongHere,

@@ -4,6 +4,7 @@
 use std::assert_matches;
 use std::time::Duration;
 
+use leaseward_node::hook::fence::{FenceTarget, run_fence_until};
 use leaseward_node::{BootInstant, Error, HookOutcome, NodeEventKind, StartOrder, StopMode};
 use leaseward_state::server::{Announce, Exit, FloatingAddress, HookStep, RestartPolicy};
 use leaseward_test_support::left_out;
@@ -361,12 +362,18 @@ async fn limits_are_enforced_or_the_server_is_not_started() {
 #[tokio::test]
 async fn only_listed_exit_codes_prove_a_fence() {
     let dir = tempfile::tempdir().unwrap();
-    let cases: [(_, Option<&[u8]>, _); 5] =
-        [(4, None, true), (4, Some(&[0]), false), (0, Some(&[0]), true), (7, Some(&[7]), true), (0, Some(&[7]), false)];
+    let cases: [(_, Option<&[u8]>, _); 5] = [
+        (4, None, false),
+        (4, Some(&[0]), false),
+        (0, Some(&[0]), true),
+        (7, Some(&[7]), true),
+        (0, Some(&[7]), false),
+    ];
     for (exit, codes, proves) in cases {
         let plain = hook(&format!("exit {exit}"), WAIT_MAX_MS);
         let fence = codes.map_or(plain.clone(), |codes| plain.with_success_codes(codes));
-        let outcome = leaseward_node::hook::run_fence(&server_name(), &fence, Default::default(), dir.path()).await;
+        let target = FenceTarget { server: &server_name(), machine: "m1", address: "" };
+        let outcome = run_fence_until(target, TOKEN, &fence, dir.path(), std::future::pending()).await;
         assert_eq!(outcome.is_ok(), proves, "exit {exit} with {codes:?}");
     }
 }
@@ -379,7 +386,8 @@ async fn cancelled_fence_hook_proves_nothing_and_leaves_no_process() {
     let child = || lines(&pid_file).first()?.parse::<u32>().ok();
     let has_started = until("the hook has a child", || child().is_some());
     let name = server_name();
-    let run = leaseward_node::hook::run_fence_until(&name, &fence, Default::default(), dir.path(), has_started);
+    let target = FenceTarget { server: &name, machine: "m1", address: "" };
+    let run = run_fence_until(target, TOKEN, &fence, dir.path(), has_started);
     assert!(timeout(WAIT_MAX * 2, run).await.unwrap().is_err());
     assert!(!is_alive(child().unwrap()));
 }

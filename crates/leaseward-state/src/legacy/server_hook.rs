@@ -6,7 +6,7 @@
 //! - `/dev/null/user NAME`, after the success codes. An earlier release fails to execute it, instead of running the
 //!   hook as root.
 
-use crate::server::{CheckContext, Hook};
+use crate::server::{CheckContext, Hook, HookStep, ServerSpec};
 
 const ENV: &str = "/usr/bin/env";
 const ASSIGNMENT: &str = "LEASEWARD_SUCCESS_CODES=";
@@ -28,9 +28,31 @@ impl CheckContext {
     }
 }
 
+impl HookStep {
+    /// Returns the success codes of a stored hook that lists none. Such a hook predates feature level 31, when 4 meant
+    /// "already done". That proves no death, because wget and others use 4 for a failure.
+    #[must_use]
+    pub fn unlisted_success_codes(self) -> &'static [u8] {
+        if self == Self::Fence { &Hook::DEFAULT_SUCCESS_CODES } else { &[0, 4] }
+    }
+}
+
+impl ServerSpec {
+    /// Returns the spec with the default success codes in each hook that lists none, unless `stored` has that hook.
+    pub(crate) fn with_listed_codes(&self, stored: Option<&Self>) -> Self {
+        let mut spec = self.clone();
+        for (step, hook) in &mut spec.hooks {
+            if hook.success_codes().is_none() && stored.and_then(|stored| stored.hooks.get(step)) != Some(hook) {
+                *hook = hook.clone().with_success_codes(&Hook::DEFAULT_SUCCESS_CODES);
+            }
+        }
+        spec
+    }
+}
+
 impl Hook {
-    /// The success codes of a hook that lists none: done, and already done.
-    pub const DEFAULT_SUCCESS_CODES: [u8; 2] = [0, 4];
+    /// The success codes that a new hook gets if it lists none.
+    pub const DEFAULT_SUCCESS_CODES: [u8; 1] = [0];
 
     /// Returns this hook, succeeding with exactly these exit codes.
     #[must_use]

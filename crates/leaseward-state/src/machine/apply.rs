@@ -6,6 +6,7 @@ mod fence;
 mod host;
 pub(crate) mod label;
 pub(crate) mod network;
+mod reset;
 mod ttl;
 
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use crate::state::capability::{Capability, Hooks};
 use crate::state::{CAPABILITIES, State};
 use crate::token::SessionId;
 
-stored!(Machines: all, labels, networks, disks, hosts, ttl_changes, drains, drain_outcomes, fence_runs);
+stored!(Machines: all, labels, networks, disks, hosts, ttl_changes, drains, drain_outcomes, fence_runs, resets);
 
 impl Capability for Machines {
     const HOOKS: Hooks = Hooks {
@@ -48,13 +49,16 @@ impl Capability for Machines {
                     .for_each(|until| step.move_time(until));
             });
         },
-        applied: |state, events| drain::track_moves(state, events),
+        applied: |state, events| {
+            drain::track_moves(state, events);
+            reset::record_fences(state, events);
+        },
         restored: |state, _, _| restore_machines(state),
         ..Hooks::NONE
     };
 }
 
-pub(crate) fn apply_machine(state: &mut State, command: &MachineCommand) -> Outcome {
+pub(crate) fn apply_machine(state: &mut State, command: &MachineCommand, events: &mut Vec<Event>) -> Outcome {
     match command {
         MachineCommand::Identify { machine, incarnation, host } => host::identify(state, machine, incarnation, host),
         MachineCommand::ConfirmRivals { machine, upto, .. } => Ok(host::confirm_rivals(state, machine, *upto)),
@@ -65,6 +69,7 @@ pub(crate) fn apply_machine(state: &mut State, command: &MachineCommand) -> Outc
             fence::begin(state, machine, *seen, *timeout_ms, *term)
         }
         MachineCommand::EndFence { machine, until, .. } => fence::end(state, machine, *until),
+        MachineCommand::Reset { machine, step, .. } => reset::take_step(state, machine, *step, events),
     }
 }
 
@@ -286,6 +291,8 @@ pub(crate) fn set_cordon(
     if !is_drain || state.drain(name).is_some_and(|drain| drain.has_failed) {
         state.machines.drains.remove(name);
     }
+    // A reset relies on its own cordon. If the machine is still stuck, the leader begins another.
+    state.machines.resets.remove(name);
     Ok(Reply::Done)
 }
 
@@ -344,6 +351,7 @@ pub(crate) fn remove_machine(state: &mut State, name: &MachineName, events: &mut
     state.machines.labels.remove(name);
     state.machines.hosts.remove(name);
     state.machines.drains.remove(name);
+    state.machines.resets.remove(name);
     events.push(Event::MachineRemoved { machine: name.clone() });
     Ok(Reply::Done)
 }

@@ -1,11 +1,12 @@
 //! The commands with which an agent identifies its host, and changes the TTL of its session, and those with which the
-//! leader records fence hooks.
+//! leader records fence hooks and resets.
 
 use serde::{Deserialize, Serialize};
 
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::{ENDURANCE, FENCE_RUNS};
+use crate::feature::{ENDURANCE, FENCE_RUNS, PROOFS};
+use crate::machine::reset::ResetStep;
 use crate::name::MachineName;
 use crate::session::Incarnation;
 use crate::token::{ClusterMillis, Revision, SessionId, Term};
@@ -66,6 +67,15 @@ pub enum MachineCommand {
         /// The term of the leader that decided it.
         term: Term,
     },
+    /// Takes a step in the reset of a machine on which a server is stuck.
+    Reset {
+        /// The machine.
+        machine: MachineName,
+        /// The step.
+        step: ResetStep,
+        /// The term of the leader that decided it.
+        term: Term,
+    },
 }
 
 impl Document for MachineCommand {
@@ -73,6 +83,7 @@ impl Document for MachineCommand {
         match self {
             Self::Identify { .. } | Self::ConfirmRivals { .. } | Self::SetTtl { .. } => ENDURANCE,
             Self::BeginFence { .. } | Self::EndFence { .. } => FENCE_RUNS,
+            Self::Reset { .. } => PROOFS,
         }
     }
 }
@@ -84,6 +95,7 @@ impl MachineCommand {
             Self::ConfirmRivals { term, .. } => Proposer::Leader(*term).command("confirm_rivals"),
             Self::BeginFence { term, .. } => Proposer::Leader(*term).command("begin_fence"),
             Self::EndFence { term, .. } => Proposer::Leader(*term).command("end_fence"),
+            Self::Reset { term, .. } => Proposer::Leader(*term).command("reset_machine"),
             Self::SetTtl { machine, ttl_ms, .. } => Proposer::Agent(Some(machine)).command("set_ttl").opens(*ttl_ms),
         }
     }

@@ -1,7 +1,7 @@
 //! The runs of fence hooks. The leader records a run before it starts the hook, and ends it once the hook has.
 //!
 //! Invariants:
-//! - No run begins against a machine that has come back.
+//! - No run begins against a machine that has come back, unless its reset is due.
 //! - No server is assigned to a machine that has a run, because the hook may be about to switch it off.
 
 pub(crate) mod query;

@@ -29,7 +29,7 @@ use super::{
 use crate::command::{Assign, Outcome, Reply};
 use crate::event::Event;
 use crate::extension::resolve_extension;
-use crate::feature::{PREFERENCES, PROVEN_DEAD_MOVES, REPLICAS, START_CLEARS_FAILURES};
+use crate::feature::{PREFERENCES, PROOFS, PROVEN_DEAD_MOVES, REPLICAS, START_CLEARS_FAILURES};
 use crate::lease::apply::grant_lease;
 use crate::lease::{LeaseState, Waiter};
 use crate::limits::{SERVERS_MAX, TEXT_BYTES_MAX};
@@ -41,6 +41,7 @@ use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
 use crate::server::held_mounts::query::{held_on, mount_pin};
 use crate::server::marks::ServerMarks;
+use crate::server::proof::check_grace;
 use crate::server::spec::ServerExtension;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
@@ -79,8 +80,12 @@ pub(crate) fn put_server(
     if_version: Option<u64>,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    check_spec(spec)?;
     let existing = state.server(name);
+    let spec = &match state.feature_level() >= PROOFS {
+        true => spec.with_listed_codes(existing.map(|server| &server.spec)),
+        false => spec.clone(),
+    };
+    check_spec(spec)?;
     check_version("server", name.as_str(), existing.map(|existing| existing.version), if_version)?;
     let (extension, is_same) = resolve_extension("server", name.as_str(), state.server_extension(name), extension)?;
     instances::check_definition(state, name, spec, &extension)?;
@@ -114,8 +119,10 @@ pub(crate) fn put_server(
         state.servers.tried.remove(name);
     }
 
+    marks::mark_old_survivor(state, name, spec);
+
     // A primary's host keeps running with the old spec until its service has moved.
-    let is_held = state.hold_spec(name, spec);
+    let must_restart = state.hold_spec(name, spec) || state.needs_reassignment(name, spec);
 
     // A stop may be waiting because of the old relations, or have to wait because of the new ones.
     wake_prerequisites(state, name);
@@ -132,7 +139,7 @@ pub(crate) fn put_server(
     }
     events.push(Event::ServerDefined { server: name.clone(), version });
 
-    if is_held {
+    if must_restart {
         // It is refused if the server is due to stop anyway.
         drop(restart_server(state, name, events));
     }
@@ -463,7 +470,7 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
     }
 
     store_server(state, &assign.server, server);
-    marks::clear_stop_reason(state, &assign.server);
+    marks::clear_instance(state, &assign.server);
     state.machines.orders_changed(&assign.machine, state.revision());
     events.push(Event::ServerAssigned {
         server: assign.server.clone(),
@@ -502,6 +509,8 @@ fn check_assignment(
         return Err(outdated("a fence hook runs against the machine"));
     }
 
+    state.check_disk_users(assign)?;
+
     // A per-machine server is only a spec, and each of its instances is pinned to one machine.
     if state.is_per_machine(&assign.server)
         || state.instance(&assign.server).is_some_and(|instance| instance.machine != assign.machine)
@@ -525,6 +534,7 @@ fn check_assignment(
 
     // An expired instance may still run, so it needs a proof of death: a recorded one, or else the leader's, such as an
     // elapsed grace period. An unplaced server is already proven not to run.
+    check_grace(state, &assign.server, assign.fence.as_ref())?;
     let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
     let fence = match &server.placement {
         Placement::Unplaced { .. } => None,

@@ -9,6 +9,10 @@ const DELEGATES: &str = "systemctl systemd-run service invoke-rc.d rc-service ma
 const WRAPPERS: &str = "sudo doas su runuser setpriv env nice ionice nohup setsid timeout flock chrt taskset stdbuf sh \
                         bash dash ash ksh zsh busybox exec command eval trap if then elif else while until do ! {";
 
+/// Subcommands of those programs that start nothing.
+const PASSIVE_VERBS: &str =
+    "reload daemon-reload status is-active is-enabled is-failed show stop kill rm ps inspect logs pull get";
+
 /// Options of wrappers whose value is the next word.
 const OPTIONS_WITH_VALUE: &str = "-u -g -o -eo -euo --user --group";
 
@@ -36,9 +40,26 @@ fn listed(list: &'static str, word: &str) -> Option<&'static str> {
 /// Returns the program to which a command hands its work, if it seems to.
 #[must_use]
 pub fn delegate(argv: &[String]) -> Option<&'static str> {
-    let program = argv.first()?;
+    find_delegate(argv, |_| true)
+}
+
+/// As [`delegate`], for a hook. A hook may also reload or query a service, which leaves nothing behind.
+pub(super) fn starting_delegate(argv: &[String]) -> Option<&'static str> {
+    find_delegate(argv, |verb| verb.is_none_or(|verb| !PASSIVE_VERBS.split(' ').any(|passive| passive == verb)))
+}
+
+/// Returns the first delegate whose subcommand is one that `counts`.
+fn find_delegate(argv: &[String], counts: impl Fn(Option<&str>) -> bool) -> Option<&'static str> {
+    let accept = |word: &str, arguments: &mut dyn Iterator<Item = &str>| {
+        let program = listed(DELEGATES, word)?;
+        // These name the service before the action.
+        let position = usize::from(matches!(program, "service" | "invoke-rc.d" | "rc-service"));
+        counts(arguments.filter(|word| !word.starts_with('-')).nth(position)).then_some(program)
+    };
+
+    let (program, arguments) = argv.split_first()?;
     if listed(WRAPPERS, program).is_none() {
-        return listed(DELEGATES, program);
+        return accept(program, &mut arguments.iter().map(String::as_str));
     }
     argv.join(" ").split([';', '&', '|', '(', ')', '`', '\n']).find_map(|command| {
         let mut words = command.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
@@ -48,7 +69,7 @@ pub fn delegate(argv: &[String]) -> Option<&'static str> {
             if listed(OPTIONS_WITH_VALUE, word).or(listed("su flock", word)).is_some() {
                 words.find(|operand| !operand.starts_with('-'));
             } else if !is_setting && listed(WRAPPERS, word).is_none() {
-                return listed(DELEGATES, word);
+                return accept(word, &mut words);
             }
         }
         None
@@ -74,6 +95,19 @@ mod tests {
             ("", None),
         ] {
             assert_eq!(delegate(&argv.split(',').map(str::to_owned).collect::<Vec<_>>()), expected, "{argv}");
+        }
+    }
+
+    #[test]
+    fn hook_delegates_only_if_it_may_start_something() {
+        for (argv, expected) in [
+            ("systemctl,--no-block,start,a", Some("systemctl")),
+            ("sh,-c,systemctl stop a; docker run --rm b status", Some("docker")),
+            ("service,reload,start", Some("service")),
+            ("service,nginx,reload", None),
+            ("sudo,systemctl,--quiet,is-active,a", None),
+        ] {
+            assert_eq!(starting_delegate(&Vec::from_iter(argv.split(',').map(str::to_owned))), expected, "{argv}");
         }
     }
 }

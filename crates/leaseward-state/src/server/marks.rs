@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::ServerStatus;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Document, document};
-use crate::feature::{HELD_MOUNTS, PROBLEMS, RETRIES, SHARED_HOSTS};
+use crate::feature::{HELD_MOUNTS, PROBLEMS, PROOFS, RETRIES, SHARED_HOSTS};
 use crate::name::{MachineName, ServerName};
 use crate::token::{FencingToken, SessionId, Term};
 
@@ -20,6 +21,12 @@ document! {
         pub(super) is_interrupted: bool = since SHARED_HOSTS,
         /// The first token since which only its latest machine has had it. Recorded only for a server with mounts.
         pub(super) arrived: Option<FencingToken> = since HELD_MOUNTS,
+        /// Whether its latest instance may still have a disk or a resource that only an earlier spec names.
+        pub(super) has_old_survivor: bool = since PROOFS,
+        /// What its latest instance is stuck on since it lost the lease, with the boot of the machine.
+        pub(super) stuck: Option<(String, ServerStatus)> = since PROOFS,
+        /// Why the fence hook last failed against its latest instance.
+        pub(super) fence_error: Option<String> = since PROOFS,
     }
 }
 
@@ -68,6 +75,28 @@ pub enum ServerCommand {
     },
     /// The reply is `Reply::Version`, with the latest token whose instance may use the mounts.
     HoldMounts(HeldMounts),
+    /// As [`Self::HoldMounts`], for a volume that stays active under another server's mount.
+    HoldVolume(HeldMounts),
+    /// Asks a server's candidates for fresh reports on its disks.
+    CheckDisks {
+        /// The server.
+        server: ServerName,
+        /// The machine on which it is to start.
+        machine: MachineName,
+        /// The term of the leader that decided it.
+        term: Term,
+    },
+    /// Records that the fence hook has failed against a lost instance.
+    FenceFailed {
+        /// The server.
+        server: ServerName,
+        /// The token of the instance.
+        token: FencingToken,
+        /// The reason, with the end of the hook's output.
+        why: String,
+        /// The term of the leader that ran the hook.
+        term: Term,
+    },
 }
 
 /// An agent's report that an instance is dead and torn down, except for mounts that it cannot release.
@@ -94,6 +123,8 @@ impl Document for ServerCommand {
             Self::ExplainExit { .. } => SHARED_HOSTS,
             Self::DeclareFailed { .. } | Self::Recover { .. } => RETRIES,
             Self::HoldMounts(_) => HELD_MOUNTS,
+            Self::HoldVolume(_) | Self::CheckDisks { .. } => crate::feature::PROOFS,
+            Self::FenceFailed { .. } => PROOFS,
         }
     }
 }
@@ -103,9 +134,13 @@ impl ServerCommand {
         match self {
             Self::TolerateMiss { machine, .. } => Proposer::Agent(Some(machine)).command("report_miss"),
             Self::ExplainExit { machine, .. } => Proposer::Agent(Some(machine)).command("explain_exit"),
-            Self::HoldMounts(report) => Proposer::Agent(Some(&report.machine)).command("hold_mounts"),
+            Self::HoldMounts(report) | Self::HoldVolume(report) => {
+                Proposer::Agent(Some(&report.machine)).command("hold_mounts")
+            }
+            Self::CheckDisks { term, .. } => Proposer::Leader(*term).command("check_disks"),
             Self::DeclareFailed { term, .. } => Proposer::Leader(*term).command("declare_failed"),
             Self::Recover { term, .. } => Proposer::Leader(*term).command("recover_server"),
+            Self::FenceFailed { term, .. } => Proposer::Leader(*term).command("fence_failed"),
             Self::StopForRemoval(server) => {
                 Proposer::Operator.command("stop_for_removal").on("server", server.as_str()).in_transactions()
             }

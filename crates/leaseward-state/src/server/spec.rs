@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FenceEarned, FenceLevel};
+use super::FenceLevel;
 use crate::doc::document;
 use crate::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use crate::name::{MachineName, ServerName};
@@ -43,7 +43,8 @@ pub struct ServerSpec {
     pub failback: Failback,
     /// Machines below this level are not used.
     pub requires_fence: FenceLevel,
-    /// Replaces the grace of the machine's fence level, in milliseconds. Required where the level has none.
+    /// Replaces the grace of the machine's fence level, in milliseconds. Required where the level has none. It
+    /// never stands in for the proof that a disk, an OCF resource or a fence hook needs.
     pub grace_ms: Option<u64>,
     /// The health check. Without one, a live process counts as healthy.
     pub check: Option<HealthCheck>,
@@ -120,17 +121,6 @@ impl ServerSpec {
             && self.addresses == other.addresses
             && self.mounts == other.mounts
             && self.limits == other.limits
-    }
-
-    /// Returns how long the leader waits for an instance that ran under `earned` when it has no proof of death, in
-    /// milliseconds. `None` means that only a proof allows the failover.
-    #[must_use]
-    pub fn effective_grace_ms(&self, earned: FenceEarned) -> Option<u64> {
-        // Below F4 only processes are killed, and the kernel can still write to their disk. A spec that relies on its
-        // fence hook for that must not be overtaken by the grace period of those levels.
-        let needs_reset = !self.mounts.is_empty() && self.hooks.contains_key(&HookStep::Fence);
-        let required = if needs_reset { self.requires_fence.max(FenceLevel::F4) } else { self.requires_fence };
-        self.grace_ms.or(earned.grace_ms(required))
     }
 }
 

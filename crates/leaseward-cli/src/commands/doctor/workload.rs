@@ -7,7 +7,7 @@ use std::time::Duration;
 use leaseward_http::internal::{
     ConfigSetList, KeyPolicy, KvStatus, ServerFile, ServerList, SetHookFile, SetPolicy, inherited_timeouts,
 };
-use leaseward_http::model::{LabelReport, LayoutWord, Policy, Problem, StatusReport};
+use leaseward_http::model::{LabelReport, LayoutWord, MachineList, Policy, Problem, StatusReport};
 use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::{directory, host, program, server};
 use leaseward_node::internal::check_unit;
@@ -17,7 +17,7 @@ use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
 use leaseward_sync::Owners;
 use rustix::thread::CapabilitySet;
 
-use super::{node, run_with_timeout};
+use super::{fence_hook, node, run_with_timeout};
 use crate::api::Api;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
@@ -30,6 +30,8 @@ pub(super) struct Workload {
     sets: BTreeMap<String, (SetPolicy, Source)>,
     /// The cluster's candidates for servers that list none.
     candidates: Vec<String>,
+    /// The addresses of the cluster's machines, by name.
+    addresses: BTreeMap<String, String>,
     /// The cluster's overrides of this machine's labels.
     labels: Option<LabelReport>,
     /// The most bytes of keys and their history that the cluster allows.
@@ -107,6 +109,8 @@ impl Workload {
         let servers: ServerList = api.list("/v1/servers").await?;
         let sets: ConfigSetList = api.list("/v1/configs").await?;
         self.candidates = api.get::<Policy>("/v1/policy").await?.candidates;
+        let machines: MachineList = api.list("/v1/machines").await?;
+        self.addresses = machines.items.into_iter().map(|machine| (machine.name, machine.address)).collect();
         // A cluster of an older release has no keys.
         let keys = api.get::<KvStatus>("/v1/kv").await.ok().zip(api.get::<KeyPolicy>("/v1/policy/keys").await.ok());
         self.key_bytes = keys.map(|(status, policy)| status.quota_bytes + policy.effective_bytes);
@@ -168,23 +172,22 @@ impl Workload {
             let is_candidate = matches(&spec.labels) && (is_listed || candidates.is_empty() || settings.is_none());
             let (is_file, interfaces) = (source == Source::File, effective.machine.interfaces.clone());
 
-            let checks = move || {
-                let mut findings = match is_file || is_candidate {
-                    true => check_server(&spec, unit.as_ref(), level, is_file || is_listed, &interfaces),
-                    false => Vec::new(),
-                };
+            // The leader runs the fence hook, so a node that may lead needs it even if it is not a candidate.
+            let hook = spec.hooks.get(&HookStep::Fence).filter(|_| may_lead).cloned();
+            let targets =
+                if candidates.is_empty() { self.addresses.keys().collect() } else { Vec::from_iter(candidates) };
+            let targets = targets.into_iter().filter(|machine| **machine != effective.node.name);
+            let targets = targets.map(|machine| (&**machine, self.addresses.get(machine).map_or("", String::as_str)));
 
-                // The leader runs the fence hook, so a node that may lead needs it even if it is not a candidate.
-                let hook = spec.hooks.get(&HookStep::Fence).filter(|_| may_lead);
-                findings.extend(hook.map(|hook| program::check("hook", hook.argv()).about("fence")));
-                findings
+            let checks = move || match is_file || is_candidate {
+                true => check_server(&spec, unit.as_ref(), level, is_file || is_listed, &interfaces),
+                false => Vec::new(),
             };
-            findings.extend(
-                run_with_timeout(limit, checks)
-                    .await
-                    .into_iter()
-                    .map(|finding| finding.about(format!("server/{name}"))),
-            );
+            let mut found = run_with_timeout(limit, checks).await;
+            if let Some(hook) = hook {
+                found.extend(fence_hook::check(&name, hook, targets.collect(), limit).await);
+            }
+            findings.extend(found.into_iter().map(|finding| finding.about(format!("server/{name}"))));
         }
 
         for (name, (policy, source)) in self.sets {

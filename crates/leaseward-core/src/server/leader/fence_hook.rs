@@ -7,16 +7,16 @@
 //!   harmless.
 //! - No hook starts against a machine that has a session, or whose rebooted host waits for one. A running hook is
 //!   killed when its machine comes back, when its instance is proven dead, and when the leadership ends.
+//! - The exception is a machine whose reset is due. A hook starts against it only while the quorum does not need it.
 //! - The state records a run before the hook starts, and until shortly after it has ended. Meanwhile nothing is
 //!   assigned to the machine.
 //! - No hook starts while failover is paused, or while many machines are lost at once: they may only be partitioned.
 //! - No hook runs against the leader's own machine. The leader transfers leadership to a node that can run it.
 //!
-//! The grace period runs independently. Whichever finishes first allows the failover. An elapsed grace period is only
-//! an assumption, so it does not end a hook.
+//! No grace period overtakes a hook, except that of a watchdog. The leader cannot see a watchdog's reset, so that does
+//! not end a hook.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ use leaseward_failover::plan::{LeaderObservations, brake};
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_raft::{BoxedFuture, Replica};
-use leaseward_state::feature::FENCE_RUNS;
-use leaseward_state::internal::{MachineCommand, SafetyRule, awaited_return, fence_runs};
+use leaseward_state::feature::{FENCE_RUNS, PROOFS};
+use leaseward_state::internal::{MachineCommand, SafetyRule, ServerCommand, awaited_return, fence_error, fence_runs};
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{FenceProof, Hook, HookStep, Placement};
 use leaseward_state::{Command, Event, FencingToken, MachineName, Reply, Revision, ServerName, State, Term};
@@ -34,8 +34,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, info, warn};
 
+use super::reset;
 use crate::leader::awaited_names;
 use crate::limits::CLAIM_REPORTED_FOR;
+use crate::server::host::{own_host, spares_quorum};
+use crate::survey::Survey;
 
 /// The pause before a failed hook is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -96,7 +99,7 @@ struct Fencer<'a> {
     seen: Revision,
 }
 
-/// Runs fence hooks while this node leads, until the state is no longer published. Cancel safe.
+/// Runs fence hooks and resets while this node leads, until the state is no longer published. Cancel safe.
 pub async fn run_fence_hooks(
     replica: &Replica,
     mut states: watch::Receiver<Arc<State>>,
@@ -107,11 +110,13 @@ pub async fn run_fence_hooks(
         let Ok(Some(term)) = leadership.wait_for(Option::is_some).await.map(|term| *term) else { return };
         let (attempts, ends, seen) = (BTreeMap::new(), BTreeMap::new(), states.borrow().revision());
         let mut fencer = Fencer { replica, runner: &runner, term, attempts, tasks: TaskSet::new(), ends, seen };
+        let resets = reset::run(replica, states.clone(), term);
 
         // Dropping the fencer kills the hooks of the old term, whose proofs would be refused.
         tokio::select! {
             biased;
             changed = leadership.wait_for(|now| *now != Some(term)) => if changed.is_err() { return },
+            () = resets => return,
             () = fencer.run(&mut states) => return,
         }
     }
@@ -148,7 +153,8 @@ impl Fencer<'_> {
                     if (dead, of) == (server, token) && !matches!(proof, FenceProof::Grace(_) | FenceProof::Hook(_)))
             };
             let machine = &attempts.machine;
-            let is_needless = state.machine(machine).is_none_or(|it| it.session.is_some() || it.confirmed_dead)
+            let is_needless = state.machine(machine).is_none_or(|it| it.confirmed_dead)
+                || is_spared(state, machine)
                 || awaited_return(state, machine).map(|boot| boot.first) > attempts.boot.map(|(first, _)| first)
                 || state.events_after(seen).into_iter().flatten().any(|recorded| is_proof(&recorded.event));
             if is_needless && !SafetyRule::FenceReturn.is_disabled() {
@@ -168,10 +174,9 @@ impl Fencer<'_> {
             return;
         }
 
-        let (replica, name) = (self.replica, self.replica.status().name);
-        let own_address = replica.leader().filter(|(id, _)| *id == replica.node()).map(|(_, node)| node.peer_address);
-        let is_own =
-            |lost: &LostInstance| is_same_host(&name, own_address.as_deref(), lost.machine.as_str(), &lost.address);
+        let replica = self.replica;
+        let is_own_host = own_host(replica);
+        let is_own = |lost: &LostInstance| is_own_host(lost.machine.as_str(), &lost.address);
         // A transfer would cancel the other hooks.
         let are_all_own = lost.iter().all(is_own);
 
@@ -197,7 +202,9 @@ impl Fencer<'_> {
                 timeout_ms: lost.hook.timeout_ms.saturating_add(SETTLE.as_millis() as u64),
                 term,
             });
-            let attempt = Attempt { propose: replica.internal(), begin, runner, term, node: name.clone(), cancel };
+            let is_connected = state.machine(&lost.machine).is_some_and(|machine| machine.session.is_some());
+            let is_reset = is_connected && state.is_reset_due(&lost.machine);
+            let attempt = Attempt { replica: replica.clone(), begin, is_reset, runner, term, cancel };
             self.tasks.spawn(attempt.run(lost));
         }
     }
@@ -247,12 +254,17 @@ impl Attempts {
     }
 }
 
-/// Returns the instances that need a hook. The agent of a connected machine accounts for its instances itself.
+/// Returns whether a machine's agent accounts for its instances itself.
+fn is_spared(state: &State, machine: &MachineName) -> bool {
+    state.machine(machine).is_some_and(|it| it.session.is_some()) && !state.is_reset_due(machine)
+}
+
+/// Returns the instances that need a hook.
 fn lost(state: &State) -> Vec<LostInstance> {
     let lost = state.servers().filter_map(|(name, server)| {
         let Placement::Expired(expired) = &server.placement else { return None };
         let (hook, machine) = (server.spec.hooks.get(&HookStep::Fence)?, state.machine(&expired.machine)?);
-        let is_away = machine.session.is_none() || SafetyRule::FenceReturn.is_disabled();
+        let is_away = !is_spared(state, &expired.machine) || SafetyRule::FenceReturn.is_disabled();
         (is_away && expired.fence.is_none() && state.pause_of(server).is_none()).then(|| LostInstance {
             server: name.clone(),
             token: expired.token,
@@ -262,13 +274,6 @@ fn lost(state: &State) -> Vec<LostInstance> {
         })
     });
     lost.collect()
-}
-
-/// Returns whether a machine has the name or the address of a node. Loopback addresses say nothing about the host.
-fn is_same_host(node: &str, peer_address: Option<&str>, machine: &str, address: &str) -> bool {
-    let host = peer_address.and_then(|peer| peer.rsplit_once(':')).map(|(host, _)| host.trim_matches(['[', ']']));
-    let is_loopback = address == "localhost" || address.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    node == machine || host == Some(address) && !is_loopback
 }
 
 /// Transfers the leadership if this machine's agent hangs, so that another node can fence the machine.
@@ -291,20 +296,25 @@ async fn transfer_if_hung(replica: Replica, instance: LostInstance, may_transfer
 }
 
 /// One run of a hook.
-struct Attempt<P> {
-    propose: P,
+struct Attempt {
+    replica: Replica,
     /// `None` below the feature level that records runs.
     begin: Option<MachineCommand>,
+    /// Whether the machine is connected, and so may have a working voter.
+    is_reset: bool,
     runner: HookRunner,
     term: Term,
-    node: String,
     cancel: CancellationToken,
 }
 
-impl<P: Propose> Attempt<P> {
+impl Attempt {
     async fn run(self, lost: LostInstance) -> Option<Key> {
-        let Self { propose, begin, runner, term, node, cancel } = self;
-        let LostInstance { server, token, machine, .. } = lost.clone();
+        let Self { replica, begin, is_reset, runner, term, cancel } = self;
+        let LostInstance { server, token, machine, address, .. } = lost.clone();
+        let (propose, node) = (replica.internal(), replica.status().name);
+        if is_reset && !spares_quorum(&replica, &Survey::take(&replica).await, machine.as_str(), &address) {
+            return Some((server, token));
+        }
 
         // The commit also shows that this node still leads, and that the machine has not come back meanwhile.
         if let Some(begin) = begin {
@@ -318,7 +328,14 @@ impl<P: Propose> Attempt<P> {
         warn!(%server, %machine, %token, "running the fence hook for a lost instance");
         match runner(lost, cancel.clone()).await {
             Err(_) if cancel.is_cancelled() => {}
-            Err(why) => warn!(%server, %machine, why, "fence hook failed; retrying"),
+            Err(why) => {
+                warn!(%server, %machine, why, "fence hook failed; retrying");
+                let state = Arc::clone(&replica.published().borrow().state);
+                if state.feature_level() >= PROOFS && fence_error(&state, &server) != Some(&why) {
+                    let failed = ServerCommand::FenceFailed { server: server.clone(), token, why, term };
+                    propose.propose_internal(Command::from(failed).into()).await.ok();
+                }
+            }
             Ok(()) => {
                 info!(%server, %machine, %token, "the fence hook succeeded");
                 let command = Command::ProveDead { server: server.clone(), token, proof: FenceProof::Hook(node), term };
@@ -328,18 +345,5 @@ impl<P: Propose> Attempt<P> {
             }
         }
         Some((server, token))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn own_host_is_known_by_its_name_or_its_address() {
-        assert!(is_same_host("m1", Some("10.0.0.1:7421"), "m1", "10.0.0.9"));
-        assert!(is_same_host("new", Some("[fd00::1]:7421"), "m1", "fd00::1"));
-        assert!(!is_same_host("m2", Some("10.0.0.2:7421"), "m1", "10.0.0.1"));
-        assert!(!is_same_host("m2", Some("127.0.0.1:7421"), "m1", "127.0.0.1"));
     }
 }

@@ -411,7 +411,7 @@ fn grace(state: &State, name: &ServerName, server: &Server) -> Duration {
     let instance_grace = instance_grace
         .and_then(|earned| server_grace_ms(state, name, earned).or(earned.grace_ms(server.spec.requires_fence)));
     let earned = state.machines().filter_map(machine_grace).chain(instance_grace).max();
-    Duration::from_millis(server.spec.grace_ms.or(earned).unwrap_or(0))
+    Duration::from_millis(server.spec.grace_ms.max(earned).unwrap_or(0))
 }
 
 pub(super) fn refused(error: StartError) -> BackupError {

@@ -6,7 +6,8 @@
 use leaseward_state::internal::{self, InheritedTimeouts, ServerExtension, check_unit};
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{
-    CheckContext, Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerKind, ServerSpec,
+    CheckContext, Failback, FenceLevel, HealthCheck, HookStep, ManagerKind, Probe, RestartPolicy, ServerKind,
+    ServerSpec,
 };
 use leaseward_state::{MachineName, ServerName};
 
@@ -123,26 +124,11 @@ impl ServerFile {
             .iter()
             .map(|name| ServerName::new(name.as_str()).map_err(|error| invalid(format!("`anti_affinity`: {error}"))));
 
-        let has_hook = self.hooks.contains_key("fence");
-        if !self.mounts.is_empty() && self.grace.is_none() && !has_hook && self.requires_fence < Some(Fence::F4) {
-            return Err(invalid(
-                "`mounts` requires `grace`, `hooks.fence` or `requires_fence = \"F4\"`: a kernel may write to a \
-                 file system after every process is dead, and Leaseward cannot otherwise tell when a lost machine \
-                 stops writing",
-            ));
-        }
         if self.state_file.as_ref().is_some_and(|path| !path.starts_with('/')) {
             return Err(invalid("`state_file` must be an absolute path"));
         }
 
         let requires_fence = FenceLevel::from(self.requires_fence.unwrap_or(Fence::F1));
-        // The grace of F4 is that of the machine's watchdog.
-        if matches!(requires_fence, FenceLevel::F0 | FenceLevel::F5) && self.grace.is_none() && !has_hook {
-            return Err(invalid(format!(
-                "`requires_fence = \"{requires_fence}\"` requires `grace`: set it to the longest time that an \
-                 instance may outlive its lease"
-            )));
-        }
 
         for set in &self.config {
             leaseward_state::SetName::new(set.as_str()).map_err(|error| invalid(format!("`config`: {error}")))?;
@@ -188,6 +174,7 @@ impl ServerFile {
         };
 
         let spec = spec.with_options(|stored| *stored = options);
+        check_grace(&spec)?;
         self.unit.iter().try_for_each(|unit| check_unit(unit, &spec)).map_err(invalid)?;
         Ok(spec)
     }
@@ -227,6 +214,29 @@ impl ServerFile {
             ..Self::from_options(spec.options())
         }
     }
+}
+
+/// Refuses a spec for which the fence levels have no safe grace period, unless it waits for a proof anyway.
+fn check_grace(spec: &ServerSpec) -> Result<(), Box<Problem>> {
+    if spec.grace_ms.is_some() || spec.hooks.contains_key(&HookStep::Fence) {
+        return Ok(());
+    }
+    if !spec.mounts.is_empty() && spec.survivor().is_none() && spec.requires_fence < FenceLevel::F4 {
+        return Err(invalid(
+            "`mounts` requires `grace`, `hooks.fence` or `requires_fence = \"F4\"`: a kernel may write to a \
+             file system after every process is dead, and Leaseward cannot otherwise tell when a lost machine \
+             stops writing",
+        ));
+    }
+
+    // The grace of F4 is that of the machine's watchdog.
+    if matches!(spec.requires_fence, FenceLevel::F0 | FenceLevel::F5) {
+        return Err(invalid(format!(
+            "`requires_fence = \"{}\"` requires `grace`: set it to the longest time that an instance may outlive its lease",
+            spec.requires_fence
+        )));
+    }
+    Ok(())
 }
 
 fn failback(text: &str) -> Result<Failback, Box<Problem>> {

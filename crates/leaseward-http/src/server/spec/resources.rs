@@ -85,7 +85,7 @@ pub struct HookFile {
     /// Time after which the hook's process tree is killed. Default: 30s; 5s for address hooks; 60s for `fence`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) timeout: Option<Duration>,
-    /// Exit codes that mean success, from 0 to 125. `[0]` is recommended. Default: 0 and 4.
+    /// Exit codes that mean success, from 0 to 125. Default: 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<u32>>)]
     pub(crate) success_codes: Option<Vec<u8>>,
@@ -243,7 +243,9 @@ pub(super) fn to_hooks(
             return Err(invalid(format!("`hooks.{name}.timeout` must be longer than 0s")));
         }
 
-        hooks.insert(step, Hook { timeout_ms, ..hook });
+        // The codes are always stored, because a hook that lists none has those of an earlier release.
+        let codes = file.success_codes.as_deref().unwrap_or(&Hook::DEFAULT_SUCCESS_CODES);
+        hooks.insert(step, Hook { timeout_ms, ..hook.with_success_codes(codes) });
     }
     Ok(hooks)
 }
@@ -267,5 +269,10 @@ impl HookFile {
 }
 
 pub(super) fn from_hooks(hooks: &BTreeMap<HookStep, Hook>) -> BTreeMap<String, HookFile> {
-    hooks.iter().map(|(step, hook)| (step.name().to_owned(), HookFile::from_hook(hook))).collect()
+    let file = |step: HookStep, hook| {
+        let mut file = HookFile::from_hook(hook);
+        file.success_codes.get_or_insert_with(|| step.unlisted_success_codes().to_vec());
+        file
+    };
+    hooks.iter().map(|(step, hook)| (step.name().to_owned(), file(*step, hook))).collect()
 }

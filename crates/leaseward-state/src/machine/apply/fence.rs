@@ -18,7 +18,7 @@ impl DocRow for FenceRun {
 pub(super) fn begin(state: &mut State, name: &MachineName, seen: Revision, timeout_ms: u64, term: Term) -> Outcome {
     let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
     let is_back = machine.session.is_some() || awaited_return(state, name).is_some_and(|boot| boot.first > seen);
-    if is_back && !SafetyRule::FenceReturn.is_disabled() {
+    if is_back && !state.is_reset_due(name) && !SafetyRule::FenceReturn.is_disabled() {
         return Err(Refusal::Outdated(format!("machine/{name} has come back")));
     }
 

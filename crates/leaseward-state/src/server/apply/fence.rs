@@ -1,6 +1,7 @@
 //! Expires the assignments of lost machines, and records the proofs that their instances are dead.
 
-use super::{require_server, set_placement, store_server};
+use super::marks::mark_stuck;
+use super::{edit_marks, require_server, set_placement, store_server, truncate_text};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::lease::apply::put_lease;
@@ -10,7 +11,10 @@ use crate::name::{MachineName, ServerName};
 use crate::policy::Pause;
 use crate::refusal::Refusal;
 use crate::server::apply::reports::count_failure;
-use crate::server::{Cause, Destination, Expired, FenceEarned, FenceProof, Placement, Server, ServerKind};
+use crate::server::proof::{check_grace, fence_error};
+use crate::server::{
+    Cause, Destination, Expired, FenceEarned, FenceProof, HookStep, Placement, Server, ServerKind, ServerStatus,
+};
 use crate::state::State;
 use crate::state::capability::Orphan;
 use crate::token::FencingToken;
@@ -74,6 +78,7 @@ pub(super) fn expire_server(
         let why = format!("the machine was lost {age_ms} ms after the server was placed on it");
         count_failure(state, name, &mut server, &assignment, assignment.restarts, &why, true);
     }
+    mark_stuck(state, name, &assignment.machine, &assignment.status);
     server.placement = Placement::Expired(expired);
     store_server(state, name, server);
 
@@ -110,6 +115,8 @@ pub(crate) fn settle(
         return Err(outdated("the server's assignment has changed"));
     }
 
+    check_grace(state, name, fence)?;
+
     // A recorded proof takes precedence over the leader's, and is in the event history already.
     let Some(proof) = expired.fence.as_ref().or(fence) else {
         return Err(outdated("the previous instance is not fenced yet"));
@@ -141,6 +148,7 @@ pub(crate) fn prove_dead(
     proof: &FenceProof,
     events: &mut Vec<Event>,
 ) -> Outcome {
+    check_grace(state, name, Some(proof))?;
     match &require_server(state, name)?.placement {
         Placement::Expired(expired) if expired.token == token && expired.fence.is_none() => {
             let expired = Expired { fence: Some(proof.clone()), ..expired.clone() };
@@ -152,6 +160,28 @@ pub(crate) fn prove_dead(
         }
         _ => Err(Refusal::Outdated(format!("server/{name}: no unfenced instance has this token"))),
     }
+}
+
+/// Records why a fence hook has failed. The hook is retried every few seconds, so only its first failure is an event.
+pub(super) fn record_failed_hook(
+    state: &mut State,
+    name: &ServerName,
+    token: FencingToken,
+    why: &str,
+    events: &mut Vec<Event>,
+) -> Outcome {
+    let machine = match &require_server(state, name)?.placement {
+        Placement::Expired(expired) if expired.token == token && expired.fence.is_none() => expired.machine.clone(),
+        _ => return Err(Refusal::Outdated(format!("server/{name}: no unfenced instance has this token"))),
+    };
+
+    let why = truncate_text(why);
+    if fence_error(state, name).is_none() {
+        let status = ServerStatus::Stuck { step: HookStep::Fence.name().to_owned(), why: why.clone() };
+        events.push(Event::ServerReported { server: name.clone(), machine, token, status });
+    }
+    edit_marks(state, name, |marks| marks.fence_error = Some(why));
+    Ok(Reply::Done)
 }
 
 /// Records that no instance of any expired server of this machine is alive.

@@ -1,12 +1,13 @@
-//! Records why an instance has stopped.
+//! Records why an instance has stopped, and what it may have left behind.
 
 use super::edit_marks;
-use crate::feature::SHARED_HOSTS;
+use crate::feature::{PROOFS, SHARED_HOSTS};
 use crate::legacy::markers::UNIT_STOPPED;
-use crate::name::ServerName;
+use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
-use crate::server::ServerStatus;
 use crate::server::marks::ServerMarks;
+use crate::server::survivor::Survivor;
+use crate::server::{Placement, ServerSpec, ServerStatus};
 use crate::state::State;
 
 impl DocRow for ServerMarks {
@@ -32,7 +33,30 @@ pub(super) fn mark_interrupted(state: &mut State, name: &ServerName) {
     }
 }
 
-/// Clears the reason that the last instance stopped.
-pub(super) fn clear_stop_reason(state: &mut State, name: &ServerName) {
-    edit_marks(state, name, |marks| (marks.is_idle, marks.is_interrupted) = (false, false));
+/// Keeps the need for a proof if a new spec drops a disk or a resource that the last instance may still have.
+pub(super) fn mark_old_survivor(state: &mut State, name: &ServerName, new: &ServerSpec) {
+    let holds = |spec: &ServerSpec| spec.survivor().is_some_and(|survivor| survivor != Survivor::Guarded);
+    let drops = state.server(name).is_some_and(|old| {
+        matches!(old.placement, Placement::Assigned(_) | Placement::Expired(_)) && holds(&old.spec) && !holds(new)
+    });
+    if drops && state.feature_level() >= PROOFS {
+        edit_marks(state, name, |marks| marks.has_old_survivor = true);
+    }
+}
+
+/// Records what an instance without the lease is stuck on. Returns whether that is news.
+pub(super) fn mark_stuck(state: &mut State, name: &ServerName, machine: &MachineName, status: &ServerStatus) -> bool {
+    let is_stuck = matches!(status, ServerStatus::Stuck { .. }) && state.feature_level() >= PROOFS;
+    let Some(record) = state.machine(machine).filter(|_| is_stuck) else { return false };
+    let (stuck, mut is_new) = (Some((record.incarnation.boot_id.clone(), status.clone())), false);
+    edit_marks(state, name, |marks| is_new = std::mem::replace(&mut marks.stuck, stuck) != marks.stuck);
+    is_new
+}
+
+/// Clears what is known of the last instance, when the next one is assigned.
+pub(super) fn clear_instance(state: &mut State, name: &ServerName) {
+    edit_marks(state, name, |marks| {
+        (marks.is_idle, marks.is_interrupted, marks.has_old_survivor) = (false, false, false);
+        (marks.stuck, marks.fence_error) = (None, None);
+    });
 }

@@ -1,5 +1,6 @@
 //! Applies the named commands for servers.
 
+use super::fence::record_failed_hook;
 use super::held_mounts::hold_mounts;
 use super::marks::mark_interrupted;
 use super::retry::{declare_failed, recover};
@@ -10,6 +11,7 @@ use crate::refusal::Refusal;
 use crate::server::Wanted;
 use crate::server::marks::ServerCommand;
 use crate::state::State;
+use crate::unit::apply::users::check_disks;
 
 pub(crate) fn apply(state: &mut State, command: &ServerCommand, events: &mut Vec<Event>) -> Outcome {
     match command {
@@ -35,6 +37,8 @@ pub(crate) fn apply(state: &mut State, command: &ServerCommand, events: &mut Vec
         }
         ServerCommand::DeclareFailed { server, token, why, .. } => declare_failed(state, server, *token, why, events),
         ServerCommand::Recover { server, token, .. } => recover(state, server, *token),
-        ServerCommand::HoldMounts(report) => hold_mounts(state, report, events),
+        ServerCommand::HoldMounts(report) | ServerCommand::HoldVolume(report) => hold_mounts(state, report, events),
+        ServerCommand::CheckDisks { server, machine, .. } => check_disks(state, server, machine),
+        ServerCommand::FenceFailed { server, token, why, .. } => record_failed_hook(state, server, *token, why, events),
     }
 }

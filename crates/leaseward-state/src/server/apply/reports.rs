@@ -4,11 +4,12 @@
 //! - A report applies only to the instance that its fencing token identifies.
 //! - A failure is counted once, however often it is reported.
 
-use super::marks::{mark_idle, mark_interrupted};
+use super::marks::{mark_idle, mark_interrupted, mark_stuck};
 use super::retry::{keep_latest_failures, record_failure, record_run};
-use super::{require_server, set_placement, store_server, truncate_text};
+use super::{edit_marks, require_server, set_placement, store_server, truncate_text};
 use crate::command::{Outcome, Reply, ServerReport};
 use crate::event::Event;
+use crate::feature::PROOFS;
 use crate::lease::GrantEnd;
 use crate::limits::{CLIENTS_KEPT_MAX, FAILURES_KEPT_MAX, STABLE_AFTER_MS};
 use crate::name::ServerName;
@@ -53,13 +54,22 @@ pub(crate) fn report_server(
             follow_report(state, name, token, report, events);
             Ok(Reply::Done)
         }
-        // The lease has ended, so only a proof of death still matters.
+        // The lease has ended, so only a proof of death still matters, and what keeps the agent from giving one.
         Placement::Expired(expired) if expired.token == token => {
             let proof = match report {
                 ServerReport::Dead { certificate, .. } if certificate.token == token => {
                     FenceProof::Certificate(certificate.clone())
                 }
                 ServerReport::Absent => FenceProof::Swept,
+                ServerReport::Status { status: status @ ServerStatus::Stuck { .. }, .. }
+                    if expired.fence.is_none() && state.feature_level() >= PROOFS =>
+                {
+                    let (machine, status) = (expired.machine.clone(), status.clone());
+                    if mark_stuck(state, name, &machine, &status) {
+                        events.push(Event::ServerReported { server: name.clone(), machine, token, status });
+                    }
+                    return Ok(Reply::Done);
+                }
                 _ => return Err(stale()),
             };
 
@@ -112,6 +122,10 @@ fn report_assigned(
 
             events.push(reported(status));
             mark_idle(state, name, status);
+            // The agent starts a new spec only once it has released everything of the old one.
+            if matches!(status, ServerStatus::Starting { .. }) {
+                edit_marks(state, name, |marks| marks.has_old_survivor = false);
+            }
 
             // A new run has a higher count. If its agent restarted meanwhile, the first report says that it is running.
             let may_be_first = match status {

@@ -51,6 +51,8 @@ impl Server<'_> {
         may_be_alive: bool,
     ) -> Phase {
         let (server, token) = (self.name, start.token);
+        // Giving up frees the lease for other machines, although the earlier instance may still have a disk or a guest.
+        let may_leave_remains = spec.survivor().is_none();
         let gives_up = match error {
             // A retry on this machine is unlikely to help. But the report frees the lease, so an earlier attempt under
             // this token must be over.
@@ -76,13 +78,14 @@ impl Server<'_> {
                     let status = ServerStatus::Stuck { step: "its previous instance".into(), why: why.clone() };
                     self.report(token, ServerReport::Status { status, restarts: 0 });
                 }
-                now - start.defer(now, None) > Duration::from_millis(spec.start_timeout_ms)
+                now - start.defer(now, None) > Duration::from_millis(spec.start_timeout_ms) && may_leave_remains
             }
             // The stop of that instance gets its full time.
             Error::OtherTokenLives { .. } => {
                 let hooks = spec.hooks.iter().filter(|(step, _)| step.is_stop_side());
                 let stop_ms = spec.stop_grace_ms + hooks.map(|(_, hook)| hook.timeout_ms).sum::<u64>();
-                now - start.defer(now, None) > Duration::from_millis(spec.start_timeout_ms.saturating_add(stop_ms))
+                let patience = Duration::from_millis(spec.start_timeout_ms.saturating_add(stop_ms));
+                now - start.defer(now, None) > patience && may_leave_remains
             }
             // For example, the deadline has passed before the launch.
             _ => {

@@ -72,7 +72,7 @@ pub struct NodeResponse {
 
 impl SurveyedNode {
     /// Returns whether it may ever vote, and so lead.
-    pub(super) fn may_vote(&self) -> bool {
+    pub(crate) fn may_vote(&self) -> bool {
         self.info.standing != VotingEligibility::Learner
     }
 
@@ -126,7 +126,7 @@ impl Survey {
     }
 
     /// Returns each pair of running voters of which the first cannot reach the second. A pair appears once.
-    pub(super) fn broken_links(&self) -> Vec<(&SurveyedNode, &SurveyedNode)> {
+    pub(crate) fn broken_links(&self) -> Vec<(&SurveyedNode, &SurveyedNode)> {
         let is_checked = !SafetyRule::VoterLinks.is_disabled();
         let voters = || self.nodes.iter().filter(|node| node.votes && node.response.is_up && is_checked);
         let misses = |from: &SurveyedNode, to: &SurveyedNode| from.response.health.unreachable.contains(&to.id);
@@ -159,7 +159,7 @@ impl Survey {
     }
 
     /// Describes the snapshot that a node is receiving, if it is.
-    pub(super) fn transfer_to(&self, id: NodeId) -> Option<String> {
+    pub(crate) fn transfer_to(&self, id: NodeId) -> Option<String> {
         let (sent, size) = self.nodes.iter().find(|node| node.leads)?.response.health.transfers.get(&id)?;
         Some(format!("it has received {}% of a snapshot of {:.1} MB", sent * 100 / size.max(&1), *size as f64 / 1e6))
     }
