@@ -103,3 +103,10 @@ pub async fn pass_mounts(
 pub async fn run_check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder) -> Result<(), String> {
     supervisor.run_check(kind, order).await
 }
+
+/// Returns whether what remains of a server is no mount, but a volume under another server's mount. Blocks briefly.
+#[must_use]
+pub fn is_held_volume(supervisor: &Supervisor, server: &ServerName) -> bool {
+    let record = crate::resources::record(&Files::new(&supervisor.config.run_dir, server.as_str()));
+    record.is_ok_and(|record| record.is_some_and(|record| !record.has_only_mounts()))
+}

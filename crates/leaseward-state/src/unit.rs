@@ -12,10 +12,14 @@
 //!
 //! `apply.rs` checks specs and records the reports of `command.rs`. `poll.rs` gives an agent its units and disks, and
 //! `query.rs` gives the planner the results. `query/mounts.rs` decides which mounts are strays.
+//!
+//! A disk also has only one server. `disks.rs` compares specs, and `query/users.rs` the disks themselves. Before each
+//! start, `query/checks.rs` has the leader wait for fresh reports. `apply/users.rs` keeps the records for both.
 
 pub(crate) mod apply;
 pub(crate) mod check;
 pub(crate) mod command;
+mod disks;
 pub(crate) mod mounts;
 pub(crate) mod poll;
 pub(crate) mod query;
@@ -25,7 +29,8 @@ pub(crate) mod timeouts;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::mounts::{MachineMounts, ServerDisks};
+use self::disks::DiskIndex;
+use self::mounts::{DiskCheck, DiskClaim, MachineMounts, ServerDisks};
 use self::timeouts::UnitTimeouts;
 use crate::doc::document;
 use crate::feature::{SHARED_HOSTS, UNITS};
@@ -77,4 +82,10 @@ pub(crate) struct Units {
     machines: Table<MachineName, Arc<MachineUnits>>,
     server_disks: Table<ServerName, Arc<ServerDisks>>,
     machine_mounts: Table<MachineName, Arc<MachineMounts>>,
+    disk_claims: Table<ServerName, Arc<DiskClaim>>,
+    disk_checks: Table<ServerName, Arc<DiskCheck>>,
+    /// Not stored: it follows from the specs.
+    disk_index: DiskIndex,
+    /// Set only in the copy of a state on which a prediction works, where no agent reports.
+    assumes_checks: bool,
 }

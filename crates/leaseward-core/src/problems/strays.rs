@@ -1,10 +1,10 @@
-//! Finds what runs or is mounted without the lease, and the other problems that agents report of servers' units.
+//! Finds what runs or is mounted without the lease, servers that share a disk, and the other problems that agents report of servers' units.
 
 use leaseward_state::internal::notify::Problem;
 use leaseward_state::internal::{
     UnitObstacle, disk_servers, inherited_timeouts, instance_name, shell_word, stray_mounts, unit_reports, unit_servers,
 };
-use leaseward_state::server::Server;
+use leaseward_state::server::{Server, Wanted};
 use leaseward_state::text::needs_escape;
 use leaseward_state::{MachineName, ServerName, State};
 
@@ -14,13 +14,26 @@ pub(super) fn find(state: &State) -> Vec<Problem> {
     let mounts = disk_servers(state).flat_map(|name| mount_problems(state, name));
     let units = unit_servers(state)
         .flat_map(|(name, unit)| [unit_problems(state, name, unit), setup_problems(state, name, unit)]);
-    mounts.chain(units.flatten()).collect()
+    let conflicts = state.servers().filter_map(|(name, _)| conflict_problem(state, name));
+    conflicts.chain(mounts).chain(units.flatten()).collect()
 }
 
-/// Returns one problem for each machine that has a server's disk mounted without the lease.
+fn conflict_problem(state: &State, name: &ServerName) -> Option<Problem> {
+    let conflict = state.disk_conflict(name)?;
+    let text = format!(
+        "server {name}: {conflict}; two users corrupt a disk, so stop one of the servers, and remove it or its mount"
+    );
+    Some(kinds::DISK_CONFLICT.of("server", name, text))
+}
+
+/// Returns one problem for each machine that has a server's disk mounted without the lease, or writes to it.
 fn mount_problems(state: &State, name: &ServerName) -> Vec<Problem> {
     let mut strays = stray_mounts(state, name);
-    strays.retain(|stray| !stray.is_provisional);
+    // A repair is in order while the server is stopped.
+    let is_stopped = state.server(name).is_some_and(|it| it.wanted == Wanted::Stopped && it.assignment().is_none());
+    strays.retain(|stray| {
+        !(stray.is_provisional || is_stopped && stray.is_repair() || stray.belongs_to_another(state, name))
+    });
     strays.sort_by_key(|stray| stray.machine);
     let problems = strays.chunk_by(|one, other| one.machine == other.machine).map(|mounts| {
         let text = mounts.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_state::internal::{
-    Duty, INSTANCE_SOAK, Instance, InstanceAction, InstanceCommand, SafetyRule, instance_name,
+    Duty, INSTANCE_SOAK, Instance, InstanceAction, InstanceCommand, SafetyRule, instance_name, mount_pin,
 };
 use leaseward_state::limits::SERVERS_MAX;
 use leaseward_state::machine::Machine;
@@ -323,6 +323,11 @@ impl<'a> InstanceSet<'a> {
         };
 
         wait_for(self.state.pause_of(server).map(|pause| format!("{name} is paused: {}", pause.why)))?;
+
+        // The instance may be the volume under a busy mount, which cancels its restart.
+        if let Some(pin) = mount_pin(self.state, name).filter(|pin| pin.server != name) {
+            return Err(InstanceRollout::Blocked(pin.to_string()));
+        }
 
         // A broken instance waits only for the updated ones. If it waited for all, two broken instances would block the
         // update that repairs them.

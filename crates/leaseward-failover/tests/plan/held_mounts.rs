@@ -1,12 +1,13 @@
-//! Tests that a server starts again on a machine that cannot release its mounts, and nowhere else.
+//! Tests that a server starts again on a machine that cannot release its mounts, and that its volumes stay there.
 
 use std::assert_matches;
 
 use leaseward_failover::internal::end_drains;
 use leaseward_failover::plan::Plan;
+use leaseward_state::command::ServerReport;
 use leaseward_state::internal::{HeldMounts, ServerCommand, failed_move, failure_of};
 use leaseward_state::network::LinkFault;
-use leaseward_state::server::{Failback, Mount, ServerSpec, Wanted};
+use leaseward_state::server::{Failback, Hook, HookStep, Mount, ServerSpec, ServerStatus, Wanted};
 use leaseward_state::{Command, FencingToken, Refusal, Reply, Term};
 
 use crate::run::{add_address, relate};
@@ -132,7 +133,7 @@ fn group_returns_whichever_member_has_the_mount() {
             world.dead("web", None);
         }
         hold(world, holder);
-        if holder == "web" {
+        if holder == "web" && after.is_empty() {
             world.dead("db", None);
         }
         for _ in 0..3 {
@@ -208,4 +209,107 @@ fn crashing_server_with_a_held_mount_backs_off_and_counts_as_failed() {
     }
     assert!((7..=12).contains(&starts), "{starts}");
     assert!(failure_of(&world.state, &server("db")).is_some());
+}
+
+/// Returns a cluster in which `db` runs on `m1`, on top of the volumes `lun` and `vg`.
+fn on_volumes(is_grouped: bool) -> World {
+    let mut world = World::sized([9, 9, 9]);
+    for (name, below) in [("lun", None), ("vg", Some("lun")), ("db", Some("vg"))] {
+        world.server(name, |spec| {
+            spec.candidates = machines(&["m1", "m2"]);
+            spec.hooks.insert(HookStep::PostStop, Hook { command: vec!["/deactivate".into()], timeout_ms: 1_000 });
+            relate(spec, below.as_slice(), below.filter(|_| is_grouped));
+            if name == "db" {
+                with_mount(spec);
+            }
+        });
+    }
+    assert_eq!(world.converge(), "+lun@m1 +vg@m1 +db@m1");
+    world
+}
+
+fn ordered_stops(world: &World) -> String {
+    let orders = world.state.orders(&machine("m1")).into_iter();
+    let stops = orders.filter(|order| !matches!(order.action, leaseward_state::order::Action::Run { .. }));
+    stops.map(|order| order.server.to_string()).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn held_mount_cancels_the_moves_of_its_volumes() {
+    let reasons: [fn(&mut World); 5] = [
+        |world| world.move_to("db", "m2"),
+        |world| world.move_to("lun", "m2"),
+        |world| world.drain("m1", "repair"),
+        |world| world.restart("vg"),
+        |world| world.restart("lun"),
+    ];
+    for ((number, reason), is_grouped) in reasons.into_iter().enumerate().flat_map(|it| [(it, true), (it, false)]) {
+        let world = &mut on_volumes(is_grouped);
+        reason(world);
+        await_stop_order(world);
+        hold(world, "db");
+        assert_eq!(ordered_stops(world), "db", "{number} {is_grouped}");
+        world.apply_plan();
+        assert_eq!(world.converge(), "+db@m1", "{number} {is_grouped}");
+    }
+}
+
+#[test]
+fn volumes_stop_only_once_the_mount_is_released() {
+    let reasons: [fn(&mut World); 3] = [
+        |world| {
+            world.set_wanted("db", Wanted::Stopped);
+            hold(world, "db");
+        },
+        |world| world.pause("db", Some(leaseward_state::policy::Pause { why: "backup".into(), until: None })),
+        |world| {
+            world.restart("db");
+            hold(world, "db");
+        },
+    ];
+    for (number, reason) in reasons.into_iter().enumerate() {
+        let world = &mut on_volumes(true);
+        reason(world);
+        world.set_wanted("lun", Wanted::Stopped);
+        world.set_wanted("vg", Wanted::Stopped);
+        world.apply_plan();
+        assert_eq!(ordered_stops(world).replace("db", ""), "", "{number}");
+
+        world.dead("db", None);
+        assert_eq!(world.converge(), "-vg -lun", "{number}");
+    }
+}
+
+#[test]
+fn volumes_that_stayed_active_after_a_lost_lease_start_again_in_place() {
+    let world = &mut on_volumes(true);
+    world.close("m1");
+    world.open_machine("m1", false);
+    let old = token(world, "vg");
+    for name in ["db", "vg", "lun"] {
+        hold(world, name);
+    }
+    for name in ["lun", "vg", "db"] {
+        world.apply_plan();
+        assert_eq!(world.machine_of(name).as_deref(), Some("m1"));
+        world.ready(name);
+    }
+    assert_eq!(report(world, "vg", old, None), Reply::Version(token(world, "vg").0));
+}
+
+#[test]
+fn server_on_dead_storage_keeps_its_volumes_but_does_not_start_again() {
+    for is_held_first in [true, false] {
+        let world = &mut on_volumes(true);
+        let status = ServerStatus::Stuck { step: ServerStatus::DEAD_STORAGE_STEP.into(), why: "I/O error".into() };
+        let old = token(world, "db");
+        if is_held_first {
+            hold(world, "db");
+        }
+        world.report("db", |_| ServerReport::Status { status, restarts: 0 });
+        hold(world, "db");
+        world.restart("vg");
+        world.apply_plan();
+        assert_eq!((token(world, "db"), ordered_stops(world).contains("vg")), (old, false));
+    }
 }

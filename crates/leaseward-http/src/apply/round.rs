@@ -11,7 +11,7 @@ use leaseward_state::command::Condition;
 use leaseward_state::feature::PROBLEMS;
 use leaseward_state::internal::{ServerCommand, ServerExtension, is_pruned};
 use leaseward_state::limits::ATOMIC_COMMANDS_MAX;
-use leaseward_state::server::{Placement, Server, ServerSpec, Wanted};
+use leaseward_state::server::{Placement, Server, ServerKind, ServerSpec, Wanted};
 use leaseward_state::{Code, Command, Entry, Event, Reply, ServerName, State, Term};
 
 use super::change::{Change, Target, put_server};
@@ -64,7 +64,7 @@ impl<'a> Round<'a> {
             // Nothing is stopping, so the remaining removals need a replacement first.
             let is_active = |it: &&Change| matches!(&it.target, Target::Service(name, None) if state.active_machine(name).is_some());
             round.overlapping = round.remaining.iter().copied().filter(is_active).collect();
-            round.free_addresses();
+            round.free_resources();
             while round.pass(force, false) {}
             return round.with_placeholders(force).unwrap_or(round);
         }
@@ -201,18 +201,24 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Takes the addresses from stopped servers that cannot be removed until their replacements exist.
-    fn free_addresses(&mut self) {
+    /// Takes the addresses and disks from stopped servers that cannot be removed until their replacements exist.
+    fn free_resources(&mut self) {
         for change in self.remaining.clone() {
             if let Target::Server(name, None) = &change.target
                 && let Some(old) = self.state.server(name).filter(|_| !self.is_full())
-                && new_specs(&self.remaining).any(|(_, spec)| shares_address(&old.spec, spec))
+                && new_specs(&self.remaining)
+                    .any(|(_, spec)| shares_address(&old.spec, spec) || old.spec.shared_device(spec).is_some())
             {
-                let spec = ServerSpec { addresses: Vec::new(), ..old.spec.clone() };
+                let spec = ServerSpec { addresses: Vec::new(), mounts: Vec::new(), ..old.spec.clone() };
+                let spec = spec.with_options(|options| {
+                    if let ServerKind::Ocf(resource) = &mut options.kind {
+                        resource.params.remove("device");
+                    }
+                });
                 let mut extension = self.state.server_extension(name).cloned().unwrap_or_default();
                 extension.unprobed.clear();
                 extension.prefixes.clear();
-                // After a refusal, the replacement reports that the address is in use.
+                // After a refusal, the replacement reports that the address or the disk is in use.
                 self.push(vec![put_server(&self.state, name, spec, extension)]).ok();
             }
         }

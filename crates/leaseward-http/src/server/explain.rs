@@ -1,12 +1,14 @@
 //! Explains a server's placement and health.
 
-use leaseward_core::internal::problems::{is_reported_failed, is_unreachable};
+use leaseward_core::internal::problems::{fencing_problems, is_reported_failed, is_unreachable};
 use leaseward_failover::internal::Obstacles;
-use leaseward_failover::placement::{Choice, Load, Ranking, rank};
+use leaseward_failover::placement::{Choice, Load, Ranking, missing_device, rank};
 use leaseward_state::internal::{
-    CheckKind, failed_move, has_failure_limit, mount_pin, retrying, server_grace_ms, unit_downtime, unit_of,
+    CheckKind, failed_move, failure_of, grace_runs, has_failure_limit, mount_pin, retrying, server_grace_ms,
+    shell_word, unit_downtime, unit_of,
 };
-use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
+use leaseward_state::server::{Cause, Expired, Mount, Placement, Readiness, Server, ServerStatus, Wanted};
+use leaseward_state::text::needs_escape;
 use leaseward_state::{Event, ServerName, State};
 
 use super::events::proof;
@@ -97,7 +99,8 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             _ => unplaced(&mut explanation, choice, leader),
         },
         Placement::Expired(expired) => {
-            add_expiry(&mut explanation, expired, server_grace_ms(state, name, expired.earned), leader);
+            let grace_ms = server_grace_ms(state, name, expired.earned).filter(|_| grace_runs(state, name));
+            add_expiry(&mut explanation, expired, grace_ms, leader);
         }
         Placement::Failed { why } => explanation.because(why.as_str()),
     }
@@ -109,7 +112,11 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
         explanation.because(format!("the leader does not repeat the move for now: {pin}"));
         explanation.hint(format!("leaseward server move {name} --to MACHINE"), "try again, once the mount is free");
     }
+    disks(&mut explanation, state, name, server);
     suspicion(&mut explanation, state, server);
+    for problem in fencing_problems(state, name, server) {
+        explanation.because(problem.text);
+    }
     if let Some(unit) = unit_of(state, name) {
         explanation.because(format!(
             "the server is the unit {unit}, which is fenced by its cgroup: at the deadline, either systemd or the process \
@@ -298,11 +305,41 @@ fn add_expiry(explanation: &mut Explanation, expired: &Expired, grace_ms: Option
             Duration::from_millis(expired.wait_ms + grace)
         )),
         None => explanation.because(format!(
-            "{} has fence level {}, which gives this server no default grace period, and `grace` is not set: its \
-             agent must reconnect and prove that the instance is dead",
-            expired.machine, expired.earned.level
+            "elapsed time proves nothing for this server: it waits for the agent of {}, a reboot, its fence hook or \
+             `confirm-dead`",
+            expired.machine
         )),
     }
+}
+
+/// Adds what concerns the server's exclusive disks: another user, an awaited check, and the steps of a repair.
+fn disks(explanation: &mut Explanation, state: &State, name: &ServerName, server: &Server) {
+    if let Some(conflict) = state.disk_conflict(name) {
+        explanation.because(format!("{conflict}; neither server starts while the other may have it"));
+        explanation
+            .hint(format!("leaseward server get {} -o toml", conflict.other), "compare the other server's disks");
+    }
+    for machine in state.awaited_disk_reports(name) {
+        explanation.fact(machine, "the start waits for its report that nothing uses the server's disks there");
+    }
+
+    if !state.has_disks(name) || failure_of(state, name).is_none() {
+        return;
+    }
+    explanation.because("each attempt mounts the server's disk, so stop the server before you mount or repair that");
+    explanation.hint(format!("leaseward server stop {name}"), "to repair a disk, step 1: end the attempts");
+    for Mount { device, fs_type, .. } in server.spec.disks() {
+        let word = shell_word(&device, needs_escape);
+        let command = match fs_type.as_str() {
+            "xfs" if device.starts_with('/') => format!("xfs_repair {word}"),
+            "xfs" => format!("xfs_repair \"$(findfs {word})\""),
+            "btrfs" if device.starts_with('/') => format!("btrfs check {word}"),
+            "btrfs" => format!("btrfs check \"$(findfs {word})\""),
+            _ => format!("fsck -f {word}"),
+        };
+        explanation.hint(command, "step 2: check the disk, on one machine");
+    }
+    explanation.hint(format!("leaseward server start {name}"), "step 3: start the server, or retry at once");
 }
 
 /// Adds since when the server's machine is unreachable, and which failover target is preparing.
@@ -362,7 +399,11 @@ fn add_eligibility(
     };
     for machine in choice.fit.iter().filter(|machine| Some(*machine) != runs_at) {
         if !choice.unfit.contains_key(machine) {
-            explanation.fact(machine, "eligible");
+            let missing = missing_device(state, name, machine);
+            explanation.fact(
+                machine,
+                missing.map_or("eligible".to_owned(), |why| format!("eligible only as a last resort: {why}")),
+            );
         }
     }
     for (machine, reason) in ranking.reasons().filter(|(machine, _)| Some(*machine) != runs_at) {
@@ -388,8 +429,12 @@ fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName,
     match &server.placement {
         _ if is_reported_failed(state, name, server) => {
             explanation.hint(format!("leaseward server logs {name}"), "see why it fails");
-            explanation.hint(format!("leaseward server start {name}"), "retry at once");
+            if !state.has_disks(name) {
+                explanation.hint(format!("leaseward server start {name}"), "retry at once");
+            }
         }
+        // The steps of a repair end with a start.
+        Placement::Failed { .. } if state.has_disks(name) => {}
         Placement::Failed { .. } => {
             explanation.hint(format!("leaseward server start {name}"), "clear its failures and retry");
         }

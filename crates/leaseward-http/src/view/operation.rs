@@ -262,7 +262,8 @@ impl Progress {
     /// Returns the cause if this event cancels the move of one of the operation's servers, because of a mount.
     fn cancelled_move(&self, state: &State, action: Action<'_>, recorded: &RecordedEvent) -> Option<String> {
         let Event::ServerMoving { server, to, cause: Cause::RolledBack } = &recorded.event else { return None };
-        let is_moved = matches!(action, Action::Move(moved, _) if moved == server) && self.end.is_none();
+        let is_moved = matches!(action, Action::Move(moved, _) | Action::Restart(moved, _) if moved == server)
+            && self.end.is_none();
         if !is_moved && !self.pending.contains(server) {
             return None;
         }

@@ -11,8 +11,10 @@ mod expected;
 mod holders;
 mod identity;
 mod namespaces;
+pub(crate) mod neighbours;
 mod release;
 pub(crate) mod stray;
+mod writers;
 
 use std::ffi::OsString;
 use std::fs;

@@ -1,6 +1,11 @@
-//! Tests the search for mounts without the lease, on real disks.
+//! Tests the search for mounts and repairs without the lease, on real disks.
+
+use std::fs::File;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use leaseward_node::internal::MountScanner;
+use leaseward_state::Revision;
 use leaseward_state::internal::{MountOrder, MountStatus};
 
 use super::mounts::{Loop, needs_root};
@@ -58,4 +63,45 @@ fn disk_has_one_identity_under_each_name_and_its_clone_has_other_hardware() {
     let (own, cloned) = (identity(&disk.0), identity(&clone.0));
     assert_eq!(identity(&image), own);
     assert!(own.uuid == cloned.uuid && own.hardware != cloned.hardware, "{own:?} {cloned:?}");
+}
+
+#[test]
+fn writer_is_found_for_a_start_but_a_reader_is_not() {
+    let dir = tempfile::tempdir().expect("created");
+    let image = dir.path().join("image");
+    std::fs::write(&image, "").expect("written");
+    let order = MountOrder { check: Some(Revision(7)), is_awaited: true, ..MountOrder::default() };
+    let scan_image = |order: &MountOrder| scan(&image.to_string_lossy(), order);
+
+    let _reader = File::open(&image).expect("opened");
+    assert_eq!((scan_image(&order).writer, scan_image(&order).checked), (None, order.check));
+    let _writer = File::options().write(true).open(&image).expect("opened");
+    assert!(scan_image(&order).writer.is_some_and(|writer| writer.starts_with("process ")));
+    assert_eq!(scan_image(&MountOrder::default()), MountStatus::default(), "an older cluster could not record it");
+
+    assert!(!scan_image(&order).is_absent && scan(&dir.path().join("none").to_string_lossy(), &order).is_absent);
+}
+
+#[test]
+fn e2fsck_is_found_on_a_block_device_without_a_start() {
+    if needs_root() {
+        return;
+    }
+    let fixture = Fixture::new(None);
+    let Some(disk) = Loop::new(&fixture) else { return };
+
+    // It opens the disk, and then blocks on the pipe from which it reads the list of bad blocks.
+    let mut fsck = Command::new("e2fsck");
+    fsck.args(["-fy", "-l", "/dev/stdin", &disk.0]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut fsck = fsck.spawn().expect("it starts");
+    let order = MountOrder { check: Some(Revision(7)), ..MountOrder::default() };
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while scan(&disk.0, &order).writer != Some(format!("process {} (e2fsck)", fsck.id())) {
+        assert!(Instant::now() < deadline, "the repair is not found");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+
+    drop(fsck.stdin.take());
+    assert!(fsck.wait().expect("it ends").code().is_some_and(|code| code <= 1), "the search has disturbed it");
+    assert_eq!(scan(&disk.0, &order).writer, None);
 }

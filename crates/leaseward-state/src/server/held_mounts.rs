@@ -5,7 +5,12 @@
 //! 2. The leader assigns the server to the same machine. This needs no proof of death.
 //! 3. The agent passes the mounts on to the new instance.
 //!
+//! The server's prerequisites on that machine may be the *volumes* under its mounts, such as LVM or iSCSI. Their stops
+//! wait, and their moves are cancelled. If one has ended anyway, with its lease for example, the agent does not deactivate
+//! it, and reports it like a mount. It then starts again in place too.
+//!
 //! Invariants:
+//! - No prerequisite is ordered to stop while a dependent on its machine may have a mount.
 //! - The lease is never free in between, so an assignment or an unfenced expiry always covers the mounts.
 //! - A mount is passed on only if no other machine has had the server since. Its cache would be out of date.
 

@@ -5,7 +5,7 @@ mod rearrange;
 use std::sync::Arc;
 
 use super::apply::truncate_text;
-use super::held_mounts::query::held_on;
+use super::held_mounts::query::{held_on, mounted_dependent};
 use super::relations::reachable;
 use super::{Cause, Placement, Server, ServerStatus};
 use crate::name::{MachineName, ServerName, ServiceName};
@@ -14,6 +14,7 @@ use crate::rules::SafetyRule;
 use crate::server::spec::ServerExtension;
 use crate::state::State;
 use crate::token::Revision;
+use crate::unit::query::users::has_outdated_disks;
 
 impl State {
     /// Returns the servers by ascending names. A per-machine server is represented by its instances.
@@ -130,6 +131,13 @@ impl State {
             return None;
         }
         let assignment = self.server(name).filter(|server| !server.is_staying())?.assignment()?;
+        // An order to keep running would make the agent mount the disks of the new spec, which nobody has checked.
+        if has_outdated_disks(self, name) {
+            return None;
+        }
+        if let found @ Some(_) = mounted_dependent(self, name) {
+            return found;
+        }
         if !matches!(assignment.status, ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. }) {
             return None;
         }
@@ -140,9 +148,12 @@ impl State {
             let is_paused = server.is_staying() && self.pause_of(server).is_some();
             !is_paused && server.assignment().is_some_and(|other| !is_cut_off || other.machine == assignment.machine)
         };
-        // A dependent of which only the mounts remain has stopped.
+        // A dependent of which only the mounts remain has stopped, and the volume under them will not.
+        let is_held = |other: &ServerName| {
+            held_on(self, other).or_else(|| held_on(self, mounted_dependent(self, other)?)).is_some()
+        };
         let mut dependents = self.dependents(name).into_iter();
-        dependents.find(|(other, server)| blocks(server) && held_on(self, other).is_none()).map(|(name, _)| name)
+        dependents.find(|(other, server)| blocks(server) && !is_held(other)).map(|(name, _)| name)
     }
 
     /// Returns a member of the server's group that must stop before the server can start on `machine`.

@@ -1,6 +1,7 @@
 //! Wakes the agents that must guard units, and records their reports.
 
 pub(crate) mod mounts;
+pub(crate) mod users;
 
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use crate::machine::apply::all_orders_changed;
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
+use crate::server::apply::held_mounts::keep_volumes;
 use crate::server::apply::truncate_text;
 use crate::session::Owner;
 use crate::state::State;
@@ -25,11 +27,15 @@ const REPORT_TIMEOUT_MS: u64 = 15_000;
 /// A report names at most this many of the units that depend on one unit.
 const STRAY_DEPENDENTS_MAX: usize = 8;
 
-stored!(Units: servers, machines, server_disks, machine_mounts);
+stored!(Units: servers, machines, server_disks, machine_mounts, disk_claims, disk_checks; disk_index, assumes_checks);
 
 impl Capability for Units {
     const HOOKS: Hooks = Hooks {
-        applied: |state, events| events.iter().for_each(|event| follow(state, event)),
+        loaded: users::index_all,
+        applied: |state, events| {
+            keep_volumes(state, events);
+            events.iter().for_each(|event| follow(state, event));
+        },
         session_ended: |state, session, _| {
             if let Owner::Machine(machine) = &session.owner {
                 state.units.machines.remove(machine);
@@ -38,6 +44,7 @@ impl Capability for Units {
         restored: |state, _, _| {
             state.units.machines.remove_where(|_, _| true);
             state.units.machine_mounts.remove_where(|_, _| true);
+            state.units.disk_checks.remove_where(|_, _| true);
         },
         ..Hooks::NONE
     };
@@ -95,6 +102,7 @@ fn report_due(state: &State) -> ClusterMillis {
 }
 
 fn follow(state: &mut State, event: &Event) {
+    users::follow(state, event);
     mounts::follow(state, event);
     match event {
         Event::ServerDefined { server, .. } | Event::ServerRemoved { server } => follow_spec(state, server),

@@ -1,13 +1,16 @@
-//! Checks the unit of a new spec against the cluster.
+//! Checks the unit and the disks of a new spec against the cluster.
 
+use super::disks::{are_apart, canonical, is_global};
 use super::query::unit_of;
 use super::spec::check_unit;
+use crate::feature::PROOFS;
 use crate::name::ServerName;
 use crate::refusal::Refusal;
+use crate::rules::SafetyRule;
 use crate::server::{Placement, ServerSpec};
 use crate::state::State;
 
-/// Checks the `unit` of any server's new spec.
+/// Checks the `unit` and the disks of any server's new spec.
 pub(crate) fn check_definition(
     state: &State,
     name: &ServerName,
@@ -15,6 +18,7 @@ pub(crate) fn check_definition(
     unit: Option<&str>,
 ) -> Result<(), Refusal> {
     unit.map_or(Ok(()), |unit| check_unit(unit, spec)).map_err(Refusal::Invalid)?;
+    check_disks(state, name, spec)?;
 
     let may_run = |name| {
         state
@@ -43,8 +47,40 @@ pub(crate) fn check_definition(
     }
 }
 
+/// Only a server's lease keeps a disk on one machine, and its stop unmounts the disk. So two servers cannot share one.
+fn check_disks(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<(), Refusal> {
+    if state.feature_level() < PROOFS || spec.disks().is_empty() || SafetyRule::DiskUsers.is_disabled() {
+        return Ok(());
+    }
+
+    // The index lacks the servers that this transaction has defined.
+    let defined = state.servers().filter(|(other, _)| state.instance(other).is_none());
+    for (other, server) in defined.chain(state.per_machine_servers()).filter(|(other, _)| *other != name) {
+        if let Some(device) = forbidden_device(state, (name, spec), (other, &server.spec)) {
+            let why = format!(
+                "server/{other} already mounts this `device`, and two users would corrupt it: keep the mount in one \
+                 server, and give the other `with` and `after`; to rename a server, apply with --prune; if each machine \
+                 has its own disk, give the servers separate `candidates`"
+            );
+            return Err(Refusal::InUse { kind: "disk".into(), name: device, why });
+        }
+    }
+    Ok(())
+}
+
+/// Returns a device of the first spec that is certain to be a disk of the second too, on some machine.
+pub(super) fn forbidden_device(
+    state: &State,
+    ours: (&ServerName, &ServerSpec),
+    theirs: (&ServerName, &ServerSpec),
+) -> Option<String> {
+    let device = ours.1.shared_device(theirs.1)?;
+    let may_meet = may_share_machine(state, ours.1, theirs.1) && !are_apart(ours, theirs);
+    (may_meet || is_global(&canonical(&device))).then_some(device)
+}
+
 /// Returns whether one machine could be a candidate of both specs.
-fn may_share_machine(state: &State, spec: &ServerSpec, other: &ServerSpec) -> bool {
+pub(super) fn may_share_machine(state: &State, spec: &ServerSpec, other: &ServerSpec) -> bool {
     let (ours, theirs) = (state.listed_machines(spec), state.listed_machines(other));
     let share_a_name = ours.is_empty() || theirs.is_empty() || ours.iter().any(|machine| theirs.contains(machine));
     share_a_name && spec.labels.iter().all(|(key, value)| other.labels.get(key).is_none_or(|theirs| theirs == value))

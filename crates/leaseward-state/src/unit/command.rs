@@ -46,7 +46,7 @@ pub struct ReportMounts {
 
 impl Document for ReportMounts {
     fn level(&self) -> u32 {
-        SHARED_HOSTS
+        self.statuses.values().map(Document::level).fold(SHARED_HOSTS, u32::max)
     }
 }
 

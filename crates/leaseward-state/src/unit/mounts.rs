@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
-use crate::feature::SHARED_HOSTS;
+use crate::feature::{PROOFS, SHARED_HOSTS};
+use crate::name::MachineName;
 use crate::server::Mount;
-use crate::token::ClusterMillis;
+use crate::token::{ClusterMillis, Revision};
 
 /// File systems that have no disk, or that several machines may mount at once.
 const MULTI_MOUNT_TYPES: &str = "9p afs beegfs ceph cifs fuse gfs2 glusterfs gpfs lustre nfs nfs4 ocfs2 overlay ramfs \
@@ -24,7 +25,10 @@ pub fn is_multi_mount_type(fs_type: &str) -> bool {
 pub fn is_exclusive_disk(mount: &Mount) -> bool {
     let Mount { device, fs_type, options, .. } = mount;
     let is_tag = ["UUID=", "LABEL=", "PARTUUID=", "PARTLABEL="].iter().any(|tag| device.starts_with(tag));
-    let is_path = device.starts_with('/') && !device.starts_with("//");
+    // Two slashes usually begin the name of an SMB share.
+    let is_local = device.trim_start_matches('/').starts_with("dev/")
+        || ["ext", "xfs", "btrfs"].iter().any(|local| fs_type.starts_with(local));
+    let is_path = device.starts_with('/') && (is_local || !device.starts_with("//"));
     let mut options = options.iter().flat_map(|list| list.split(','));
     (is_tag || is_path)
         && !is_multi_mount_type(fs_type)
@@ -45,10 +49,13 @@ pub struct DiskIdentity {
 impl DiskIdentity {
     /// Returns whether mounts of the two would be mounts of one disk on two hosts; `None` if that is unknown.
     pub(super) fn conflicts_with(&self, other: &Self) -> Option<bool> {
+        if !self.host.is_empty() && self.host == other.host { Some(false) } else { self.is_same_disk(other) }
+    }
+
+    /// Returns whether the two are one disk; `None` if that is unknown.
+    pub(super) fn is_same_disk(&self, other: &Self) -> Option<bool> {
         let has_hardware = !self.hardware.is_empty() && !other.hardware.is_empty();
-        if !self.host.is_empty() && self.host == other.host
-            || has_hardware && self.hardware.is_disjoint(&other.hardware)
-        {
+        if has_hardware && self.hardware.is_disjoint(&other.hardware) {
             return Some(false);
         }
         (!self.uuid.is_empty() && !other.uuid.is_empty()).then(|| self.uuid == other.uuid)
@@ -73,8 +80,14 @@ document! {
         pub mount: Option<FoundMount> = since SHARED_HOSTS,
         /// Whether `/etc/fstab` mounts it at boot.
         pub is_boot_mount: bool = since SHARED_HOSTS,
-        /// The disk behind it, while some machine has a `mount` or a boot mount.
+        /// The disk behind it, while the cluster asks for that.
         pub identity: Option<DiskIdentity> = since SHARED_HOSTS,
+        /// The process that repairs it, or has it open for writing, such as `process 7 (e2fsck)`.
+        pub writer: Option<String> = since PROOFS,
+        /// The check in the orders for which this was found. An agent that is too old for checks sends none.
+        pub checked: Option<Revision> = since PROOFS,
+        /// Whether its name leads to nothing on this machine.
+        pub is_absent: bool = since PROOFS,
     }
 }
 
@@ -82,7 +95,7 @@ impl MountStatus {
     /// Returns whether the candidates must compare their disks because of this one.
     #[must_use]
     pub fn needs_comparison(&self) -> bool {
-        self.mount.is_some() || self.is_boot_mount
+        self.mount.is_some() || self.writer.is_some() || self.is_boot_mount
     }
 }
 
@@ -90,7 +103,7 @@ impl MountStatus {
 pub type MountStatuses = BTreeMap<String, MountStatus>;
 
 document! {
-    /// The exclusive disks of a server that moves between machines.
+    /// The exclusive disks of a server that an operator has defined.
     pub(super) struct ServerDisks {
         pub(super) devices: BTreeSet<String> = since SHARED_HOSTS,
         /// When every connected candidate should have reported on them.
@@ -104,6 +117,30 @@ document! {
         pub(super) statuses: MountStatuses = since SHARED_HOSTS,
         /// When the first report of the machine's current session is due, until it arrives.
         pub(super) due: Option<ClusterMillis> = since SHARED_HOSTS,
+    }
+}
+
+document! {
+    /// The disks that a server's instance may have mounted. They differ from its spec's until it has stopped.
+    pub(super) struct DiskClaim {
+        /// Each device with the disk behind it, which is empty until the machine has read it.
+        pub(super) disks: BTreeMap<String, DiskIdentity> = since PROOFS,
+    }
+}
+
+document! {
+    /// The leader's request for fresh reports on the disks of a server that is about to start.
+    pub(super) struct DiskCheck {
+        /// The entry that made the latest request. Reports name it.
+        pub(super) revision: Revision = since PROOFS,
+        /// When that was.
+        pub(super) opened: ClusterMillis = since PROOFS,
+        /// When the latest answer arrived.
+        pub(super) answered: ClusterMillis = since PROOFS,
+        /// The machines that the leader has chosen for this start so far. Only they open the disks, to identify them.
+        pub(super) targets: BTreeSet<MachineName> = since PROOFS,
+        /// The machines that have let an earlier request time out, and are not awaited again.
+        pub(super) overdue: BTreeSet<MachineName> = since PROOFS,
     }
 }
 
@@ -124,6 +161,7 @@ mod tests {
             ("/srv/a", "fuse.sshfs", "", false),
             ("nas:/export", "", "", false),
             ("//nas/share", "", "", false),
+            ("//dev/sdb1", "auto", "", true),
             ("data", "tmpfs", "", false),
         ] {
             let mount = Mount {

@@ -7,14 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use super::UnitStatuses;
 use super::mounts::{MountStatuses, is_exclusive_disk};
-use super::query::mounts::{is_compared, may_mount_at_boot, must_check_disks};
+use super::query::mounts::{is_compared, may_mount_at_boot, must_check_disks, status};
 use super::query::timeouts::inherited_timeouts;
 use super::query::{guarded_units, unit_servers};
 use crate::audit::Principal;
-use crate::feature::SHARED_HOSTS;
+use crate::feature::{PROOFS, SHARED_HOSTS};
 use crate::name::{MachineName, ServerName};
 use crate::poll::{Poll, Respond};
 use crate::server::Mount;
+use crate::server::held_mounts::query::instance_machine;
 use crate::server::spec::InheritedTimeouts;
 use crate::state::State;
 use crate::token::Revision;
@@ -59,8 +60,14 @@ pub struct MountOrder {
     pub points: BTreeSet<String>,
     /// Whether this machine may have it mounted.
     pub is_leased: bool,
-    /// Whether some machine has it mounted without the lease or at boot, so that the disk must be identified.
+    /// Whether the disk must be identified: some machine uses it without the lease, or this one is to have it.
     pub needs_identity: bool,
+    /// The latest check, which the report must repeat. `None` while the cluster cannot record the fields of level 31.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<Revision>,
+    /// Whether a start waits for the result, so that every process must be searched for a writer.
+    #[serde(default, skip_serializing_if = "crate::doc::is_default")]
+    pub is_awaited: bool,
 }
 
 /// Reads a machine's units and disks.
@@ -118,21 +125,32 @@ fn without_options(mounts: &[Mount]) -> Vec<Mount> {
 
 /// Returns the devices that a machine must check.
 pub(super) fn mount_orders(state: &State, machine: &MachineName) -> BTreeMap<String, MountOrder> {
-    let recorded = state.units.machine_mounts.get(machine);
     let mut orders = BTreeMap::<String, MountOrder>::new();
     for (name, disks) in state.units.server_disks.iter() {
         let Some(server) = state.server(name).filter(|server| must_check_disks(state, server, machine)) else {
             continue;
         };
-        let is_host = server.assignment().is_some_and(|at| at.machine == *machine);
+        // No instance of a per-machine server ever needs another machine's disk, so it has no strays.
+        let is_host = state.is_per_machine(name) || server.assignment().is_some_and(|at| at.machine == *machine);
+        let user = state.instance_on(name, machine).unwrap_or(name);
+        let check = state.units.disk_checks.get(user);
+        let claim = state.units.disk_claims.get(user).filter(|_| instance_machine(state, user) == Some(machine));
+        let points: Vec<_> = server.spec.mounts.iter().cloned().chain(server.spec.disks()).map(|it| it.at).collect();
         for device in &disks.devices {
             // A mount from before the assignment is watched until the server has adopted it.
-            let was_mounted =
-                recorded.and_then(|record| record.statuses.get(device)).is_some_and(|status| status.mount.is_some());
+            let recorded = status(state, machine, device);
+            let was_mounted = recorded.is_some_and(|status| status.mount.is_some());
             let order = orders.entry(device.clone()).or_default();
-            order.points.extend(server.spec.mounts.iter().map(|mount| mount.at.clone()));
+            order.points.extend(points.iter().cloned());
             order.is_leased |= is_host && !was_mounted;
-            order.needs_identity = is_compared(state, device);
+            order.needs_identity |= is_compared(state, device)
+                || check.is_some_and(|check| check.targets.contains(machine))
+                || claim.and_then(|claim| claim.disks.get(device)).is_some_and(|identity| identity.uuid.is_empty());
+
+            // The last answer stays in the order, so that the end of a check needs no further report.
+            let latest = recorded.and_then(|status| status.checked).max(check.map(|check| check.revision));
+            order.check = order.check.max((state.feature_level() >= PROOFS).then(|| latest.unwrap_or_default()));
+            order.is_awaited |= check.is_some();
         }
     }
     orders

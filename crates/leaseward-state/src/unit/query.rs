@@ -1,17 +1,22 @@
 //! Read-only queries about units, for the planner and for explanations.
 
+pub(crate) mod checks;
 pub(crate) mod mounts;
 pub(crate) mod timeouts;
+pub(crate) mod users;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use self::checks::overdue_device;
 use self::mounts::{StrayMount, awaited_report, mount_obstacle};
+use self::users::{DiskConflict, rival};
 use super::UnitStatus;
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;
-use crate::server::{FenceEarned, Placement, Server};
+use crate::server::held_mounts::query::held_on;
+use crate::server::{Placement, Server};
 use crate::state::State;
 
 /// The least grace period of a unit. After the deadline a process has to be scheduled to kill it, and if that one is
@@ -31,8 +36,12 @@ pub enum UnitObstacle<'a> {
     Strays(&'a str, Vec<&'a MachineName>),
     /// A machine has this device mounted without the lease, and the candidates are finding out whether they share it.
     Comparing(&'a str),
-    /// The server's disk is mounted without the lease.
+    /// The server's disk is mounted or being repaired without the lease.
     StrayMount(StrayMount<'a>),
+    /// Another server has its disk.
+    Conflict(DiskConflict<'a>),
+    /// The machine has not answered the check of this device.
+    Unchecked(&'a str),
 }
 
 impl UnitObstacle<'_> {
@@ -53,6 +62,8 @@ impl fmt::Display for UnitObstacle<'_> {
             Self::Fault(reason) => f.write_str(reason),
             Self::Comparing(device) => write!(f, "waiting for the candidates to identify {device}"),
             Self::StrayMount(stray) => stray.fmt(f),
+            Self::Conflict(conflict) => conflict.fmt(f),
+            Self::Unchecked(device) => write!(f, "its agent has not checked {device} in time: the disk may be hung"),
             Self::Strays(unit, machines) => {
                 let machines: Vec<_> = machines.iter().map(|machine| machine.as_str()).collect();
                 let machines = machines.join(", ");
@@ -89,7 +100,7 @@ pub(super) fn guarded_units<'a>(state: &'a State, machine: &MachineName) -> BTre
 }
 
 /// Returns the connected candidates of a server that have an agent.
-fn agent_candidates<'a>(state: &'a State, server: &'a Server) -> impl Iterator<Item = &'a MachineName> {
+pub(super) fn agent_candidates<'a>(state: &'a State, server: &'a Server) -> impl Iterator<Item = &'a MachineName> {
     let listed = state.listed_machines(&server.spec);
     let all_machines = listed.is_empty().then(|| state.machines().map(|(name, _)| name)).into_iter().flatten();
     let has_agent = |name: &&MachineName| {
@@ -115,6 +126,13 @@ pub fn unit_obstacle<'a>(state: &'a State, name: &ServerName, machine: &MachineN
     let server = state.server(name)?;
     if server.assignment().is_some_and(|at| at.machine == *machine) {
         return None;
+    }
+    // Mounts that are held are on the machine already.
+    if let Some(conflict) = rival(state, name, machine).filter(|_| held_on(state, name) != Some(machine)) {
+        return Some(UnitObstacle::Conflict(conflict));
+    }
+    if let Some(device) = overdue_device(state, name, machine) {
+        return Some(UnitObstacle::Unchecked(device));
     }
     let obstacle = unit_of(state, name).and_then(|unit| obstacle_of_unit(state, (name, server), unit, machine));
     // An obstacle that needs an operator comes first.
@@ -149,19 +167,13 @@ fn obstacle_of_unit<'a>(
     blocks.then_some(UnitObstacle::Strays(unit, strays))
 }
 
-/// Returns the cluster time until the next first report on a unit or a disk is due.
+/// Returns the cluster time until the next awaited report on a unit or a disk is due.
 #[must_use]
 pub fn unit_wait(state: &State) -> Option<Duration> {
     let disk_deadlines = state.units.server_disks.keys().filter_map(|name| Some(awaited_report(state, name)?.2));
+    let checks = state.units.disk_checks.iter().filter(|(name, _)| !state.awaited_disk_reports(name).is_empty());
+    let disk_deadlines = disk_deadlines.chain(checks.map(|(_, check)| check.due()));
     let due = state.units.servers.values().map(|record| record.due).chain(disk_deadlines);
     let left = due.map(|due| due.0.saturating_sub(state.elapsed().0));
     left.filter(|left| *left > 0).min().map(Duration::from_millis)
-}
-
-/// As [`crate::server::ServerSpec::effective_grace_ms`], but a unit's default is longer than a namespace's.
-#[must_use]
-pub fn server_grace_ms(state: &State, name: &ServerName, earned: FenceEarned) -> Option<u64> {
-    let spec = &state.server(name)?.spec;
-    let min_ms = if unit_of(state, name).is_some() && spec.grace_ms.is_none() { UNIT_GRACE_MS } else { 0 };
-    spec.effective_grace_ms(earned).map(|grace| grace.max(min_ms))
 }

@@ -54,8 +54,8 @@ pub(crate) async fn check_units(
             checker.record_stray(fetched);
         }
 
-        let scan = |order| found(order, &machine, checker.has_stray_mount(host.id()));
-        let statuses: MountStatuses = orders.devices.iter().map(|(name, it)| (name.clone(), scan(it))).collect();
+        let scan = |device: &str, order| found(device, order, &machine, checker.has_stray_mount(host.id()));
+        let statuses: MountStatuses = orders.devices.iter().map(|(name, it)| (name.clone(), scan(name, it))).collect();
         if statuses != orders.recorded_mounts {
             let report = ReportMounts { machine: machine.clone(), session, statuses };
             if let Ok(committed) = client.write_within(report.into(), REQUEST_TIMEOUT).await {
@@ -67,11 +67,14 @@ pub(crate) async fn check_units(
     }
 }
 
-fn found(order: &MountOrder, machine: &MachineName, is_mounted: bool) -> MountStatus {
+/// Every machine has every disk. Devices whose paths end alike are one disk.
+fn found(device: &str, order: &MountOrder, machine: &MachineName, is_mounted: bool) -> MountStatus {
     let mut status = MountStatus::default();
     let mount = || FoundMount { place: "at /mnt".into(), command: "umount /mnt".into(), is_adoptable: false };
     status.mount = (is_mounted && !order.is_leased).then(mount);
-    let identity = || DiskIdentity { uuid: "shared".into(), host: machine.to_string(), ..DiskIdentity::default() };
+    status.checked = order.check;
+    let uuid = device.rsplit('/').next().unwrap_or_default();
+    let identity = || DiskIdentity { uuid: uuid.into(), host: machine.to_string(), ..DiskIdentity::default() };
     status.identity = (order.needs_identity || status.mount.is_some()).then(identity);
     status
 }

@@ -1,4 +1,5 @@
-//! Reports the mounts that a dead instance cannot release, so that its server starts again on this machine.
+//! Reports the mounts that a dead instance cannot release, so that its server starts again on this machine. A volume that
+//! stays active under such a mount is reported likewise.
 //!
 //! Invariants:
 //! - The instance's token is retired before the report, because the cluster then counts the instance as dead.
@@ -38,7 +39,11 @@ pub(super) async fn follow(reporter: Reporter, supervisor: impl Supervise, mut v
             retire(&supervisor, &server, token).await;
 
             let report = HeldMounts { machine, session, server: server.clone(), token, why, failure: mounts.failure };
-            match successor(&reporter, report).await {
+            let command = match supervisor.is_held_volume(&server) {
+                true => ServerCommand::HoldVolume(report),
+                false => ServerCommand::HoldMounts(report),
+            };
+            match successor(&reporter, &server, command).await {
                 Ok(Some(latest)) if latest == token => {}
                 Ok(latest) => supervisor.pass_mounts(server.clone(), token, latest).await,
                 Err(error) => {
@@ -65,10 +70,9 @@ fn ordered_token(view: &MachineView, server: &ServerName) -> Option<FencingToken
 }
 
 /// Returns the latest token whose instance may use the mounts; `None` if no other instance ever may.
-async fn successor(reporter: &Reporter, report: HeldMounts) -> Result<Option<FencingToken>> {
-    let server = report.server.clone();
+async fn successor(reporter: &Reporter, server: &ServerName, report: ServerCommand) -> Result<Option<FencingToken>> {
     // Reports are rare, so the connection is not kept.
-    match write_if_supported(&reporter.client.another_at_same_node(), ServerCommand::HoldMounts(report).into()).await {
+    match write_if_supported(&reporter.client.another_at_same_node(), report.into()).await {
         Ok(Some(Reply::Version(latest))) => Ok(Some(FencingToken(latest))),
         Ok(_) => Ok(None),
         Err(Error::Refused(refusal @ (Refusal::Outdated(_) | Refusal::NotFound { .. }))) => {

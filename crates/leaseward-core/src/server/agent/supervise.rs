@@ -53,6 +53,10 @@ pub trait Supervise: Clone + Send + Sync + 'static {
 
     fn revise(&self, server: &ServerName, token: FencingToken, spec: ServerSpec) -> impl Future<Output = ()> + Send;
 
+    fn is_held_volume(&self, _server: &ServerName) -> bool {
+        false
+    }
+
     fn stop_before_deadlines(&self, _lead: Duration) -> impl Future<Output = ()> + Send {
         async {}
     }
@@ -143,6 +147,10 @@ impl Supervise for Supervisor {
 
     fn held_mounts(&self) -> watch::Receiver<BTreeMap<ServerName, HeldMounts>> {
         internal::held_mounts(self)
+    }
+
+    fn is_held_volume(&self, server: &ServerName) -> bool {
+        internal::is_held_volume(self, server)
     }
 
     async fn pass_mounts(&self, server: ServerName, token: FencingToken, successor: Option<FencingToken>) {

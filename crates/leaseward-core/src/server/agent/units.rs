@@ -1,8 +1,9 @@
-//! Guards the systemd units of the servers that this machine could run, looks for mounts of their disks, and reports on
-//! both.
+//! Guards the systemd units of the servers that this machine could run, looks for mounts and repairs of their disks,
+//! and reports on both.
 //!
 //! Invariants:
 //! - A guard is removed only on a current response that lacks its server. An unreachable cluster removes none.
+//! - A search for mounts begins after its orders were read, so its report answers the check in them.
 //! - Findings are reported only while they differ from those that the cluster has recorded.
 
 use std::collections::BTreeMap;
@@ -87,8 +88,8 @@ async fn next_round(orders: &mut watch::Receiver<Option<UnitOrders>>, due: Optio
 }
 
 async fn report(reporter: &Reporter, command: Command) {
-    // Reports are rare, so the connection is not kept.
-    if let Err(error) = reporter.client.another_at_same_node().write_negotiated(command).await {
+    // A start may wait for the report, and must not wait for a new connection too.
+    if let Err(error) = reporter.client.sharing().write_negotiated(command).await {
         debug!(%error, "failed to report the units or mounts; retrying");
     }
 }

@@ -149,6 +149,9 @@ pub(super) fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
 }
 
 fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
+    if round.state.waits_for_reset(name) {
+        return;
+    }
     let primary_obstacle = crate::plan::service::drain_obstacle(round.state, name);
     if let Some(reason) = primary_obstacle.or_else(|| crate::plan::service::follower_obstacle(round.state, name)) {
         return round.wait(name, reason);
@@ -210,6 +213,8 @@ fn is_leaving(state: &State, machine: &MachineName) -> bool {
     // A drain without a deadline does not record which servers are its own.
     let is_own = |name| state.drain(machine).is_none_or(|drain| drain.moving.contains(name));
     state.servers().any(|(name, server)| match &server.placement {
+        // It cannot leave, and must not hold up the others.
+        _ if state.waits_for_reset(name) => false,
         Placement::Assigned(assignment) if assignment.machine == *machine => assignment.moving.is_some(),
         // The server was stopped during its move, so it will not start elsewhere.
         _ if server.wanted == Wanted::Stopped => false,

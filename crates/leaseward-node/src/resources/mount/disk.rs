@@ -84,6 +84,11 @@ impl Disk {
     }
 }
 
+/// Returns whether the `device` of a spec is known to lead to nothing. Without udev's links, a tag may still resolve.
+pub(super) fn is_absent(name: &str) -> bool {
+    (name.starts_with('/') || Path::new("/dev/disk").exists()) && matches!(device(name).try_exists(), Ok(false))
+}
+
 /// Returns a number that changes whenever this loop device is attached or detached (Linux 5.15).
 pub(super) fn loop_sequence(source: &str) -> Option<u64> {
     let index = source.strip_prefix("/dev/loop")?;

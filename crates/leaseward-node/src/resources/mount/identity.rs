@@ -5,13 +5,15 @@
 //! - A hung disk blocks one thread, and counts as unidentified.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
+use leaseward_state::Revision;
 use leaseward_state::internal::DiskIdentity;
 use rustix::fs::{Advice, fadvise, major, minor};
 
@@ -35,25 +37,27 @@ pub(super) struct Identities(BTreeMap<String, Reading>);
 #[derive(Debug)]
 struct Reading {
     last: DiskIdentity,
+    /// The check that was ordered when the read of `last` began.
+    check: Option<Revision>,
     valid_until: BootInstant,
-    in_progress: Option<Receiver<DiskIdentity>>,
+    in_progress: Option<Receiver<(DiskIdentity, Option<Revision>)>>,
 }
 
 impl Identities {
-    /// Returns the identity of a device. Blocks, but not for long.
-    pub(super) fn get(&mut self, name: &str) -> DiskIdentity {
-        let unread = || Reading { last: unidentified(), valid_until: BootInstant(0), in_progress: None };
+    /// Returns the identity of a device, and whether it was read since `check` was ordered. Blocks, but not for long.
+    pub(super) fn get(&mut self, name: &str, check: Option<Revision>) -> (DiskIdentity, bool) {
+        let unread = || Reading { last: unidentified(), check: None, valid_until: BootInstant(0), in_progress: None };
         let reading = self.0.entry(name.to_owned()).or_insert_with(unread);
         let mut wait = Duration::ZERO;
-        if reading.in_progress.is_none() && reading.valid_until <= BootInstant::now() {
-            let ((sender, receiver), path) = (mpsc::channel(), device(name));
-            let thread = std::thread::Builder::new().spawn(move || sender.send(identify(&path)));
+        if reading.in_progress.is_none() && (reading.valid_until <= BootInstant::now() || reading.check != check) {
+            let ((sender, receiver), name) = (mpsc::channel(), name.to_owned());
+            let thread = std::thread::Builder::new().spawn(move || sender.send((identify(&locate(&name)), check)));
             (reading.in_progress, wait) = (thread.ok().map(|_| receiver), READ_TIMEOUT);
         }
-        if let Some(Ok(identity)) = reading.in_progress.as_ref().map(|result| result.recv_timeout(wait)) {
-            *reading = Reading { last: identity, valid_until: BootInstant::now() + VALID_FOR, in_progress: None };
+        if let Some(Ok((last, check))) = reading.in_progress.as_ref().map(|result| result.recv_timeout(wait)) {
+            *reading = Reading { last, check, valid_until: BootInstant::now() + VALID_FOR, in_progress: None };
         }
-        reading.last.clone()
+        (reading.last.clone(), reading.check == check)
     }
 
     /// Evicts the other devices, except those whose thread is still blocked.
@@ -67,6 +71,13 @@ fn unidentified() -> DiskIdentity {
     let namespace = |kind| fs::metadata(format!("/proc/self/ns/{kind}")).map_or(0, |metadata| metadata.ino());
     let host = boot_id().map(|boot| format!("{boot}:{}:{}", namespace("pid"), namespace("net"))).unwrap_or_default();
     DiskIdentity { host, ..DiskIdentity::default() }
+}
+
+/// Returns the path of a device. Like `mount`, it searches the disks for a tag that udev has made no link for.
+fn locate(name: &str) -> PathBuf {
+    let path = device(name);
+    let search = || blkid(&["-c", "/dev/null", "-l", "-o", "device", "-t"], name.as_ref()).map(PathBuf::from);
+    (!name.starts_with('/') && !path.exists()).then(search).flatten().unwrap_or(path)
 }
 
 fn identify(path: &Path) -> DiskIdentity {
@@ -83,15 +94,17 @@ fn identify(path: &Path) -> DiskIdentity {
         LOOP_MAJOR => file.iter().filter_map(|file| kernel::loop_inode(file).ok()).map(image_id).collect(),
         _ => serial_numbers(Path::new(&format!("/sys/dev/block/{major}:{minor}"))).unwrap_or_default(),
     };
-    let uuid = probed_uuid(path).or_else(|| linked_uuid(metadata.rdev())).unwrap_or_default();
+    let uuid = blkid(&["-p", "-s", "UUID", "-o", "value"], path.as_ref())
+        .or_else(|| linked_uuid(metadata.rdev()))
+        .unwrap_or_default();
     DiskIdentity { uuid, hardware, ..unidentified() }
 }
 
-fn probed_uuid(path: &Path) -> Option<String> {
+fn blkid(options: &[&str], subject: &OsStr) -> Option<String> {
     let mut blkid = Command::new("blkid");
     blkid.env_clear().env("PATH", DEFAULT_PATH).stdin(Stdio::null());
-    let output = blkid.args(["-p", "-s", "UUID", "-o", "value"]).arg(path).output().ok()?;
-    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()).filter(|uuid| !uuid.is_empty())
+    let output = blkid.args(options).arg(subject).output().ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()).filter(|value| !value.is_empty())
 }
 
 /// Returns the UUID that udev has found, for an agent that may not read the disk.

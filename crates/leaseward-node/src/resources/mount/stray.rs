@@ -6,13 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use leaseward_state::Revision;
 use leaseward_state::internal::{FoundMount, MountOrder, MountStatus, MountStatuses, is_multi_mount_type, shell_word};
 use leaseward_state::text::needs_escape;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
-use super::disk::Disk;
+use super::disk::{Disk, is_absent};
 use super::identity::Identities;
 use super::namespaces::{self, Namespace};
+use super::writers::find_writer;
 use super::{Mounted, holders, resolve_point, table};
 use crate::os::fstab::{self, is_same_disk};
 use crate::os::process::processes;
@@ -45,16 +47,23 @@ impl MountScanner {
                 };
                 let points = order.points.iter().map(|at| resolve_point(at)).collect();
                 // A lazy unmount leaves no line in any table. The search for its users is too slow for every scan.
-                let may_linger = !were_unused.contains(device) && !tables.any_has(&disks);
+                let may_linger = (order.is_awaited || !were_unused.contains(device)) && !tables.any_has(&disks);
                 status.mount = tables.find(&disks, &points).or_else(|| may_linger.then(|| find_user(&disks))?);
             }
             if status.mount.is_none() && !order.is_leased {
                 self.unused.insert(device.clone());
+                status.writer = order.check.and_then(|_| find_writer(device, &disks, order.is_awaited));
             }
+            (status.checked, status.is_absent) = (order.check, order.check.is_some() && is_absent(device));
 
             status.is_boot_mount =
                 fstab.iter().any(|entry| entry.is_mounted_at_boot() && is_same_disk(&entry.source, device));
-            status.identity = (order.needs_identity || status.needs_comparison()).then(|| self.identities.get(device));
+            if order.needs_identity || status.needs_comparison() {
+                // The check is answered only once the disk has been read.
+                let (identity, is_fresh) = self.identities.get(device, order.check);
+                status.identity = Some(identity);
+                status.checked = order.check.map(|check| if is_fresh { check } else { Revision(0) });
+            }
             statuses.insert(device.clone(), status.bounded());
         }
         self.identities.retain(|device| statuses.get(device).is_some_and(|status| status.identity.is_some()));

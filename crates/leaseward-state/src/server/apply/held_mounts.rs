@@ -8,17 +8,18 @@ use super::reports::count_failure;
 use super::{edit_marks, require_server, store_server, truncate_text};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::HELD_MOUNTS;
+use crate::feature::{HELD_MOUNTS, PROOFS};
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
 use crate::server::held_mounts::MountHold;
-use crate::server::held_mounts::query::mount_holder;
+use crate::server::held_mounts::query::{awaits_reset, held_on, holds_volumes, mount_holder};
 use crate::server::marks::HeldMounts;
 use crate::server::{Cause, Destination, HookStep, Placement, Server, ServerStatus, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
+use crate::unit::query::users::has_outdated_disks;
 
 impl DocRow for MountHold {
     const TABLE: &str = "mount_holds";
@@ -45,7 +46,7 @@ pub(super) fn hold_mounts(state: &mut State, report: &HeldMounts, events: &mut V
     }
 
     let (why, mut has_failed_move) = (truncate_text(why), false);
-    if let Some(mut assignment) = server.assignment().cloned() {
+    if let Some(mut assignment) = server.assignment().filter(|_| !awaits_reset(state, &server)).cloned() {
         if let Some(failure) = failure {
             count_failure(state, name, &mut server, &assignment, assignment.restarts, failure, false);
             follow_failure(state, name);
@@ -71,9 +72,56 @@ pub(super) fn hold_mounts(state: &mut State, report: &HeldMounts, events: &mut V
 
     let hold = MountHold { why, session: Some(*session), at: state.elapsed(), has_failed_move };
     state.servers.mount_holds.set(name, hold);
-    // The stop of a prerequisite no longer waits for the server.
+    // The stop of a prerequisite on another machine no longer waits for the server.
     wake_prerequisites(state, name);
+    keep_volumes(state, events);
     Ok(Reply::Version(latest.0))
+}
+
+/// Cancels the moves and restarts of the prerequisites under held mounts. Their stops would wait for those mounts, whose
+/// server cannot start again meanwhile.
+pub(crate) fn keep_volumes(state: &mut State, events: &mut Vec<Event>) {
+    if state.servers.mount_holds.is_empty() || !holds_volumes(state) {
+        return;
+    }
+    for (name, hold) in state.servers.mount_holds.clone().iter() {
+        let token = state.server(name).and_then(|server| server.last_token);
+        let Some((machine, token)) = held_on(state, name).cloned().zip(token) else { continue };
+        let mut volumes: Vec<_> = state.prerequisites(name).into_iter().map(|(volume, _)| volume.clone()).collect();
+        volumes.sort_by_cached_key(|volume| state.prerequisites(volume).len());
+        if volumes.iter().filter(|volume| cancel_move(state, volume, &machine, events)).count() == 0 {
+            continue;
+        }
+
+        // The leader must not repeat the move, and an operation finds the cause in the entry that cancels it.
+        state.servers.mount_holds.set(name, MountHold { has_failed_move: true, ..MountHold::clone(hold) });
+        let status = ServerStatus::Stuck { step: HookStep::Unmount.name().to_owned(), why: hold.why.clone() };
+        let cause = Event::ServerReported { server: name.clone(), machine, token, status };
+        if !events.contains(&cause) {
+            events.push(cause);
+        }
+    }
+}
+
+/// Lets a server that was due to stop keep running on a machine, if it can. Returns whether it did.
+fn cancel_move(state: &mut State, name: &ServerName, machine: &MachineName, events: &mut Vec<Event>) -> bool {
+    let Some(mut server) = state.server(name).cloned() else { return false };
+    let Placement::Assigned(assignment) = &mut server.placement else { return false };
+    let Some(cancelled) = assignment.moving.take().filter(|_| assignment.machine == *machine) else { return false };
+    let can_stay = server.is_staying()
+        && state.prerequisites(name).iter().all(|(_, other)| other.is_staying())
+        && state.companion_of(name).is_none_or(|service| state.active_machine(service) == Some(machine))
+        && !has_outdated_disks(state, name);
+    if !can_stay {
+        return false;
+    }
+
+    store_server(state, name, server);
+    state.machines.orders_changed(machine, state.revision());
+    if cancelled.cause != Cause::RolledBack {
+        events.push(Event::ServerMoving { server: name.clone(), to: machine.clone(), cause: Cause::RolledBack });
+    }
+    true
 }
 
 /// Returns whether a server was stopped so that it, its service or another server could have a different place.
@@ -87,7 +135,9 @@ fn should_leave(state: &State, name: &ServerName, server: &Server, machine: &Mac
 pub(super) fn follow_assignment(state: &mut State, name: &ServerName, server: &Server, to: &MachineName) {
     let (has_stayed, token) =
         (server.last_machine.as_ref() == Some(to), FencingToken::new(state.generation(), state.revision()));
-    let has_mounts = !server.spec.mounts.is_empty() || server.spec.hooks.contains_key(&HookStep::Unmount);
+    let has_mounts = !server.spec.mounts.is_empty()
+        || server.spec.hooks.contains_key(&HookStep::Unmount)
+        || state.feature_level() >= PROOFS && server.spec.may_be_volume();
     if state.feature_level() >= HELD_MOUNTS {
         edit_marks(state, name, |marks| match has_stayed {
             true => marks.arrived = marks.arrived.or(server.last_token.filter(|_| has_mounts)),

@@ -4,20 +4,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::report_due;
+use super::users::{follow_report, open_checks};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::{FENCE_RUNS, SHARED_HOSTS};
+use crate::feature::{FENCE_RUNS, PROOFS, SHARED_HOSTS};
 use crate::machine::apply::all_orders_changed;
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::server::apply::truncate_text;
-use crate::server::{FenceProof, HookStep, ServerStatus};
+use crate::server::{FenceProof, HookStep, Mount, ServerStatus};
 use crate::session::Owner;
 use crate::state::State;
 use crate::token::ClusterMillis;
 use crate::unit::command::ReportMounts;
-use crate::unit::mounts::{DiskIdentity, FoundMount, MachineMounts, MountStatus, ServerDisks, is_exclusive_disk};
+use crate::unit::mounts::{DiskIdentity, FoundMount, MachineMounts, MountStatus, ServerDisks};
 use crate::unit::poll::mount_orders;
 
 /// More serial numbers than these tell no more about a disk.
@@ -47,7 +48,7 @@ impl MountStatus {
             hardware: identity.hardware.iter().take(HARDWARE_IDS_MAX).map(|id| truncate_text(id)).collect(),
             host: truncate_text(&identity.host),
         });
-        Self { mount, identity, ..self }
+        Self { mount, identity, writer: self.writer.as_deref().map(truncate_text), ..self }
     }
 }
 
@@ -62,9 +63,11 @@ pub(crate) fn report_mounts(state: &mut State, report: &ReportMounts) -> Outcome
     let statuses = statuses.iter().filter_map(|(device, status)| {
         let is_leased = orders.get(device)?.is_leased;
         let status = status.clone().bounded();
-        Some((device.clone(), MountStatus { mount: status.mount.filter(|_| !is_leased), ..status }))
+        Some((device.clone(), if is_leased { MountStatus { mount: None, writer: None, ..status } } else { status }))
     });
+    let open = open_checks(state, machine);
     store(state, machine, MachineMounts { statuses: statuses.collect(), due: None });
+    follow_report(state, machine, &open);
     Ok(Reply::Done)
 }
 
@@ -108,7 +111,8 @@ pub(super) fn follow(state: &mut State, event: &Event) {
         }
         // The servers are not new, so an upgrade does not make their failovers wait for reports.
         Event::FeatureLevelRaised { .. } => {
-            let names: Vec<_> = state.servers().map(|(name, _)| name.clone()).collect();
+            let servers = state.servers().chain(state.per_machine_servers());
+            let names: Vec<_> = servers.map(|(name, _)| name.clone()).collect();
             names.iter().for_each(|name| _ = index(state, name, ClusterMillis::default()));
             if !state.units.server_disks.is_empty() || !state.units.servers.is_empty() {
                 all_orders_changed(state);
@@ -161,10 +165,17 @@ fn fenced_devices(state: &State, name: &ServerName) -> BTreeSet<String> {
 
 /// Updates the record of a server's disks. Returns whether it has or had any.
 fn index(state: &mut State, name: &ServerName, due: ClusterMillis) -> bool {
-    // Each instance of a per-machine server stays on its machine, and so has its own disk.
-    let server = state.server(name).filter(|_| !state.is_per_machine(name) && state.instance(name).is_none());
-    let disks = server.into_iter().flat_map(|server| &server.spec.mounts).filter(|mount| is_exclusive_disk(mount));
-    let devices: BTreeSet<_> = disks.map(|mount| mount.device.clone()).collect();
+    // The record of a per-machine server also serves its instances.
+    let mut disks = Vec::new();
+    if let Some(server) = state.server(name).filter(|_| state.instance(name).is_none()) {
+        // Earlier releases know fewer disks, and every node must store the same.
+        let was_known = |mount: &Mount| {
+            !state.is_per_machine(name) && server.spec.mounts.contains(mount) && !mount.device.starts_with("//")
+        };
+        disks = server.spec.disks();
+        disks.retain(|mount| state.feature_level() >= PROOFS || was_known(mount));
+    }
+    let devices: BTreeSet<_> = disks.into_iter().map(|mount| mount.device).collect();
     if devices.is_empty() {
         return state.units.server_disks.remove(name).is_some();
     }

@@ -2,6 +2,7 @@
 //!
 //! One device name can be a shared disk, or each machine's own. So once any machine has the device mounted without the
 //! lease, every candidate identifies the disk behind the name, and the mount is a stray only if another one has it too.
+//! A program that repairs the disk, or has it open for writing, counts like a mount.
 //!
 //! Invariants:
 //! - No server starts on a machine whose disk may be the one of a stray, except to adopt a sole stray in place.
@@ -10,6 +11,7 @@
 
 use std::fmt;
 
+use super::users::is_mounted_by_rival;
 use super::{UnitObstacle, agent_candidates};
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;
@@ -19,23 +21,59 @@ use crate::state::State;
 use crate::token::ClusterMillis;
 use crate::unit::mounts::{DiskIdentity, FoundMount, MountStatus};
 
+/// How a machine uses a disk without the lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Use<'a> {
+    Mount(&'a FoundMount),
+    /// By this process.
+    Writer(&'a str),
+}
+
+impl MountStatus {
+    fn stray_use(&self) -> Option<Use<'_>> {
+        let writer = self.writer.as_deref().filter(|_| !SafetyRule::DiskRepair.is_disabled());
+        self.mount.as_ref().map(Use::Mount).or(writer.map(Use::Writer))
+    }
+}
+
 /// A mount without the lease, of a disk that another candidate may have too.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StrayMount<'a> {
     /// The machine that has it.
     pub machine: &'a MachineName,
     device: &'a str,
-    mount: &'a FoundMount,
+    found: Use<'a>,
     identity: Option<&'a DiskIdentity>,
     is_connected: bool,
     /// Whether a candidate has yet to identify its disk, which may show that the mount is harmless.
     pub is_provisional: bool,
 }
 
+impl StrayMount<'_> {
+    /// Returns whether it is no mount, but a program such as `fsck`.
+    #[must_use]
+    pub fn is_repair(&self) -> bool {
+        matches!(self.found, Use::Writer(_))
+    }
+
+    /// Returns whether it is the mount of another server, whose spec names the disk in another way than that of `name`.
+    #[must_use]
+    pub fn belongs_to_another(&self, state: &State, name: &ServerName) -> bool {
+        is_mounted_by_rival(state, name, self.machine)
+    }
+}
+
 impl fmt::Display for StrayMount<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { machine, device, mount: FoundMount { place, command, .. }, .. } = self;
-        write!(f, "{device} is mounted without the lease on {machine}, {place}: run `{command}` there")?;
+        let Self { machine, device, .. } = self;
+        match self.found {
+            Use::Mount(FoundMount { place, command, .. }) => {
+                write!(f, "{device} is mounted without the lease on {machine}, {place}: run `{command}` there")?;
+            }
+            Use::Writer(process) => {
+                write!(f, "{device} is being checked or written by {process} on {machine}: let it finish there")?;
+            }
+        }
         if !self.is_connected {
             write!(f, " and start its agent, or run `leaseward machine confirm-dead {machine}` if it is off")?;
         }
@@ -47,7 +85,7 @@ fn conflict(first: Option<&DiskIdentity>, second: Option<&DiskIdentity>) -> Opti
     first?.conflicts_with(second?)
 }
 
-fn status<'a>(state: &'a State, machine: &MachineName, device: &str) -> Option<&'a MountStatus> {
+pub(in crate::unit) fn status<'a>(state: &'a State, machine: &MachineName, device: &str) -> Option<&'a MountStatus> {
     state.units.machine_mounts.get(machine)?.statuses.get(device)
 }
 
@@ -68,11 +106,11 @@ pub fn stray_mounts<'a>(state: &'a State, name: &ServerName) -> Vec<StrayMount<'
     let mut strays = Vec::new();
     for device in &disks.devices {
         for (machine, reported) in reports(state, server, device).filter(|(machine, _)| !is_host(machine)) {
-            let (Some(mount), identity) = (&reported.mount, reported.identity.as_ref()) else { continue };
+            let (Some(found), identity) = (reported.stray_use(), reported.identity.as_ref()) else { continue };
             let sharing = sharing(state, server, device, machine);
             if sharing != Sharing::Own {
                 let (is_connected, is_provisional) = (is_connected(state, machine), sharing == Sharing::Awaited);
-                strays.push(StrayMount { machine, device, mount, identity, is_connected, is_provisional });
+                strays.push(StrayMount { machine, device, found, identity, is_connected, is_provisional });
             }
         }
     }
@@ -121,7 +159,8 @@ pub(in crate::unit) fn may_mount_at_boot(
     machine: &MachineName,
 ) -> bool {
     // Below feature level 29 no disk is compared, and those of a per-machine server never are.
-    let Some(server) = state.server(name).filter(|_| state.units.server_disks.contains_key(name)) else { return true };
+    let is_compared = state.units.server_disks.contains_key(name) && !state.is_per_machine(name);
+    let Some(server) = state.server(name).filter(|_| is_compared) else { return true };
     status(state, machine, device).is_some_and(|reported| reported.is_boot_mount)
         && sharing(state, server, device, machine) == Sharing::Own
 }
@@ -140,7 +179,9 @@ pub(super) fn mount_obstacle<'a>(state: &'a State, name: &ServerName, to: &Machi
         let reported = status(state, to, stray.device);
         let blocks = match reported {
             // What the server's last instance could not release is no obstacle to the next one.
-            _ if stray.machine == to => !stray.mount.is_adoptable && mount_holder(state, name) != Some(to),
+            _ if stray.machine == to => {
+                !matches!(stray.found, Use::Mount(mount) if mount.is_adoptable) && mount_holder(state, name) != Some(to)
+            }
             Some(reported) => conflict(stray.identity, reported.identity.as_ref()) != Some(false),
             None => true,
         };
@@ -152,8 +193,18 @@ pub(super) fn mount_obstacle<'a>(state: &'a State, name: &ServerName, to: &Machi
         }
     }
 
+    // A repair also keeps the server from a disk that only this machine has.
+    let devices = &state.units.server_disks.get(state.defined_as(name))?.devices;
+    let repair = devices.iter().find_map(|device| {
+        let found = status(state, to, device)?.stray_use().filter(|found| matches!(found, Use::Writer(_)))?;
+        let (machine, _) = state.units.machine_mounts.get_key_value(to)?;
+        Some(StrayMount { machine, device, found, identity: None, is_connected: true, is_provisional: false })
+    });
+    if let Some(repair) = repair {
+        return Some(UnitObstacle::StrayMount(repair));
+    }
+
     // Otherwise a mount would draw the server to its machine, before the others have shown that it is harmless.
-    let devices = &state.units.server_disks.get(name)?.devices;
     let is_unidentified = |device: &&String| {
         status(state, to, device).is_some_and(|reported| reported.identity.is_none()) && is_compared(state, device)
     };
@@ -175,7 +226,7 @@ pub(super) fn awaited_report<'a>(
     state: &'a State,
     name: &ServerName,
 ) -> Option<(&'a str, &'a MachineName, ClusterMillis)> {
-    let (disks, server) = state.units.server_disks.get(name).zip(state.server(name))?;
+    let (disks, server) = state.units.server_disks.get(state.defined_as(name)).zip(state.server(name))?;
     let is_live = |machine: &&MachineName| state.machine(machine).is_some_and(|machine| machine.suspected.is_none());
     agent_candidates(state, server).filter(is_live).find_map(|machine| {
         let session_due = state.units.machine_mounts.get(machine).and_then(|record| record.due);
