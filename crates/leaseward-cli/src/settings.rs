@@ -171,10 +171,11 @@ pub(crate) struct Machine {
     pub(crate) start_slots: Option<u32>,
     /// Drop the packets of expired floating addresses with nftables (fence level F3).
     pub(crate) network_fence: bool,
-    /// Device that resets the machine if a server cannot be stopped (fence level F4).
+    /// Resets the machine if a server is not released after its lease (fence level F4): `"auto"` for a hardware
+    /// watchdog or else `softdog`, or a device.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) watchdog: Option<PathBuf>,
-    /// Timeout of the watchdog.
+    /// Timeout of the watchdog. A failover by watchdog waits twice as long, plus 1 s.
     pub(crate) watchdog_timeout: DurationSetting,
     /// Interfaces for floating addresses, by subnet: `{ "10.0.0.0/24" = "eth0" }`.
     pub(crate) interfaces: BTreeMap<String, String>,

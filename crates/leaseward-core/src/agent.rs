@@ -21,12 +21,11 @@ pub(crate) mod ttl;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::{Adopted, NodeConfig, NodeEvent, Supervisor, Watchdog, boot_id, fence};
+use leaseward_node::{Adopted, NodeConfig, NodeEvent, Supervisor, boot_id, fence};
 use leaseward_os::internal::{TaskSet, spawn, spawn_blocking};
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::{OpenMachine, ServerReport};
@@ -36,7 +35,7 @@ use leaseward_state::session::Incarnation;
 use leaseward_state::{Code, Command};
 use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::{info, warn};
@@ -62,9 +61,6 @@ pub use crate::machine::handle::AgentHandle;
 pub use crate::machine::{AgentConfig, readiness};
 pub use crate::server::outage;
 
-/// How often the agent checks for overdue servers before it opens the watchdog.
-const OVERDUE_POLL: Duration = Duration::from_millis(100);
-
 /// How long a hand-over waits for a session before it stops the servers without one.
 const RESUME_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -77,41 +73,10 @@ async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'sta
     spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-/// Opens the machine's watchdog. Opening pets it, so a running one is left to reset the machine while a server is
-/// overdue. Returns the milliseconds from the agent's last pet to a reset, which include the kernel's extra pet when
-/// the agent dies, or `None` if the watchdog is unreliable.
-async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Result<Option<u64>> {
-    let closed = |error: leaseward_node::Error| failed(error.code(), error.to_string());
-    let mut is_logged = false;
-    let counts = || leaseward_node::os::watchdog::may_be_counting(path);
-    while let Some(server) = supervisor.overdue().await.map_err(closed)?
-        && counts()
-    {
-        if !std::mem::replace(&mut is_logged, true) {
-            warn!(
-                %server, watchdog = %path.display(),
-                "a server is alive past its deadline; not opening the watchdog until it exits"
-            );
-        }
-        sleep(OVERDUE_POLL).await;
-    }
-
-    let watchdog = Watchdog::open(path, timeout)
-        .map_err(|error| failed(Code::WatchdogUnusable, format!("cannot use watchdog {}: {error}", path.display())))?;
-    let weakness = watchdog.weakness();
-    if let Some(why) = weakness {
-        warn!(watchdog = %path.display(), why, "{}: this watchdog does not qualify for fence level F4", Code::WatchdogUnusable);
-    }
-
-    let resets_within = watchdog.timeout() * 2;
-    supervisor.guard(watchdog).await.map_err(closed)?;
-    Ok(weakness.is_none().then(|| u64::try_from(resets_within.as_millis()).unwrap_or(u64::MAX)))
-}
-
 /// Raises the fence level of the shims for a network fence and a watchdog.
 fn raised_level(level: FenceLevel, network_fence: bool, watchdog: bool) -> FenceLevel {
     match (level, network_fence, watchdog) {
-        (FenceLevel::F2, true, true) => FenceLevel::F4,
+        (FenceLevel::F2, _, true) => FenceLevel::F4,
         (FenceLevel::F2, true, false) => FenceLevel::F3,
         (level, ..) => level,
     }
@@ -153,8 +118,7 @@ impl Agent {
                 .map_err(|error| failed(Code::Io, error.to_string()))?;
             let boot_id = boot_id().map_err(|error| failed(Code::Io, error.to_string()))?;
 
-            // The supervisor locks the run directory and adopts its servers. That comes before the watchdog, which must
-            // not be opened while one of them is overdue.
+            // The supervisor locks the run directory and adopts its servers.
             let node = NodeConfig {
                 run_dir: config.run_dir.clone(),
                 log_dir: config.log_dir.clone(),
@@ -166,10 +130,6 @@ impl Agent {
             };
             let (supervisor, adopted, events) =
                 Supervisor::open(node).await.map_err(|error| failed(error.code(), error.to_string()))?;
-            let watchdog_ms = match &config.watchdog {
-                None => None,
-                Some((path, timeout)) => guard(&supervisor, path, *timeout).await?,
-            };
 
             let run_dir = config.run_dir.clone();
             let run_mark = on_own_thread(move || resume::mark(&run_dir)).await;
@@ -182,7 +142,15 @@ impl Agent {
                     .await
                     .map_err(|error| failed(error.code(), error.to_string()))?;
             }
-            let level = raised_level(level, network_fence, watchdog_ms.is_some());
+
+            // The kernel feeds the watchdog once more if its feeder dies, so a reset can take two timeouts.
+            let guarded = supervisor.guard(config.watchdog.clone()).await;
+            let watchdog = guarded.map_err(|error| failed(error.code(), error.to_string()))?;
+            let watchdog_ms = watchdog.map(|timeout| u64::try_from(timeout.as_millis() * 2).unwrap_or(u64::MAX));
+            let level = raised_level(level, network_fence, watchdog.is_some());
+            if watchdog.is_some() && level < FenceLevel::F4 {
+                warn!(fence = %level, "{}: fence level F4 also needs root and real-time priority", Code::WatchdogUnusable);
+            }
 
             let profile = MachineProfile {
                 labels: config.labels.clone(),
@@ -283,7 +251,7 @@ impl Agent {
                 never = probes => match never {},
             }
 
-            // The events end once the supervisor has stopped, and has disarmed a watchdog that is no longer needed.
+            // The events end once the supervisor has stopped, and has told the watchdog's feeder what remains.
             let Self { supervisor, mut events, tasks, .. } = self;
             drop(supervisor);
             query_server.abort();

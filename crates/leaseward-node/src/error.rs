@@ -145,6 +145,12 @@ pub enum Error {
         /// The underlying error.
         source: io::Error,
     },
+    /// The configured watchdog cannot be used.
+    #[error("cannot use the watchdog: {why}")]
+    Watchdog {
+        /// The device, and its error.
+        why: String,
+    },
     /// The supervisor's runtime is shutting down.
     #[error("the supervisor has shut down")]
     Closed,
@@ -175,6 +181,7 @@ impl Error {
             | Self::BadOrder { .. }
             | Self::Unproven { .. }
             | Self::Action { .. }
+            | Self::Watchdog { .. }
             | Self::Closed => false,
         }
     }
@@ -195,6 +202,7 @@ impl Error {
             Self::Unproven { .. } => Code::NamespacesForbidden.as_str(),
             Self::Busy { .. } => Code::MachineInUse.as_str(),
             Self::Io { .. } => Code::NodeManagerIo.as_str(),
+            Self::Watchdog { .. } => Code::WatchdogUnusable.as_str(),
             Self::Closed => Code::NodeManagerStopped.as_str(),
             Self::Action { .. } => Code::ServerActionFailed.as_str(),
             Self::Hook { .. } => Code::StartStepFailed.as_str(),

@@ -30,6 +30,7 @@
 pub mod address;
 pub mod doctor;
 pub mod error;
+mod feeder;
 pub mod fence;
 mod files;
 pub mod guarded;
@@ -51,7 +52,6 @@ pub use files::live_shims;
 pub use guarded::{Capture, GuardOrder, Guarded};
 pub use hook::HookOutcome;
 pub use os::clock::{BootInstant, boot_id};
-pub use os::watchdog::Watchdog;
 pub use shim::context::{Exec, ExecFailure, ExecOutput};
 #[doc(hidden)]
 pub use supervisor::NodeEventKind as Happened;
@@ -69,5 +69,3 @@ pub use doctor::checkup;
 pub use os::clock;
 #[doc(hidden)]
 pub use os::file_limit;
-#[doc(hidden)]
-pub use os::watchdog;

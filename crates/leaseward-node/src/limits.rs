@@ -282,8 +282,14 @@ pub const ADDRESS_CONFLICT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Keepalives per watchdog timeout, so that two in a row may be late.
 pub const WATCHDOG_PETS: u32 = 4;
 
-/// Placeholder period of the keepalive timer when there is no watchdog.
-pub const WATCHDOG_NONE: Duration = Duration::from_secs(3_600);
+/// Interval between the feeder's checks while it does not feed the watchdog.
+pub(crate) const WATCHDOG_RECHECK: Duration = Duration::from_millis(100);
+
+/// Interval between requests to the feeder. One that has died is replaced this late, well within the watchdog's timeout.
+pub(crate) const FEEDER_POLL: Duration = Duration::from_millis(500);
+
+/// Timeout for the feeder's response, which may include loading a kernel module.
+pub(crate) const FEEDER_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a server may be past its deadline before keepalives stop. This leaves time to kill it and release its
 /// mounts and addresses.
@@ -295,6 +301,19 @@ pub const BLOCKED_SPAWNS_MAX: usize = 3;
 
 /// Maximum number of timeout guards started for one run of a hook.
 pub const GUARDS_MAX: u32 = 8;
+
+/// Interval between searches for killed processes that have not exited.
+pub(crate) const SURVIVOR_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a killed process may make no progress before it counts as unkillable.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the probe of a file system may wait for a disk that completes no write, before the file system counts as
+/// dead.
+pub(crate) const STORAGE_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long progress excuses a killed process or a probe that has not finished: enough to flush many gigabytes.
+pub(crate) const SLOW_PROGRESS_MAX: Duration = Duration::from_secs(300);
 
 /// Interval between checks for a stuck teardown.
 pub const STUCK_CHECK_INTERVAL: Duration = Duration::from_millis(50);

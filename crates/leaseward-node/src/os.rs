@@ -13,9 +13,11 @@ pub(crate) mod log_pipe;
 pub(crate) mod mounts;
 pub(crate) mod output;
 pub(crate) mod process;
+pub(crate) mod progress;
 pub(crate) mod signals;
 pub(crate) mod spawn;
 pub(crate) mod stall;
+pub(crate) mod storage_probe;
 pub mod watchdog;
 
 /// Returns a random part for a temporary name. A process ID would repeat, and so find what a killed process left

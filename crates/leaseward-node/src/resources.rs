@@ -9,7 +9,8 @@
 //!   therefore knows what may exist, at whatever point the previous one was killed.
 //! - [`ServerResources::down`] returns `Ok` only when everything is released. It holds the server's lock, so no shim
 //!   can start meanwhile.
-//! - A restart in place keeps the recorded resources and runs `pre_start` again. It fails if a mount was lost.
+//! - A restart in place keeps the recorded resources and runs `pre_start` again. It fails if a mount was lost,
+//!   or if its file system is dead.
 //! - A record of an earlier token lists mounts that could not be released. They become this instance's, and those that
 //!   its spec lacks are still unmounted at its end.
 
@@ -17,6 +18,7 @@ mod addresses;
 pub(crate) mod correction;
 pub(crate) mod mount;
 mod mounts;
+pub(crate) mod obstacle;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -40,7 +42,9 @@ use crate::os::stall;
 use crate::shim::ocf::Cleanup;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{DEFAULT_PATH, launch, lease_variables, ocf};
+use crate::unit::cgroup::Cgroup;
 use crate::unit::run::UnitRun;
+use mount::neighbours::{Neighbours, await_free_volume};
 use mounts::{FormerMount, MountRecord};
 
 /// The server's current deadline, which bounds work done for it. Zero cancels the work.
@@ -81,6 +85,18 @@ impl Record {
         let Work::Server { spec, .. } = &self.order.work else { return false };
         let has_mounts = !spec.mounts.is_empty() || spec.hooks.contains_key(&HookStep::Unmount);
         self.reached == SetupStage::Mounts && (has_mounts || !self.former_mounts.is_empty())
+    }
+
+    /// Returns the cgroups that may hold processes of the server's unit.
+    pub(crate) fn unit_cgroups(&self) -> Vec<Cgroup> {
+        let Some(run) = &self.unit_run else { return Vec::new() };
+        let dependents = run.dependents_to_stop().into_iter().filter_map(|dependent| dependent.cgroup);
+        dependents.chain([run.cgroup.clone(), run.context.clone()]).collect()
+    }
+
+    /// Returns whether the kernel proves that nothing of the server's unit runs. True if the server is no unit.
+    pub(crate) fn has_unit_ended(&self) -> bool {
+        self.unit_run.as_ref().is_none_or(|run| !run.delegates) && self.unit_cgroups().iter().all(Cgroup::is_empty)
     }
 }
 
@@ -159,15 +175,20 @@ impl ServerResources {
         }
 
         end_unit(before.as_ref()).await?;
+        if let Some(before) = &before {
+            self.require_live_mounts(before).await?;
+        }
         if let Some(earlier) = before.as_mut().filter(|record| record.order.token != self.order.token) {
             self.take_over_mounts(earlier, until).await?;
         }
         let unit_run = self.prepare_unit().await?;
 
         // A restart in place keeps its mounts and addresses, provided that the mounts are intact.
-        let is_set_up = before
-            .as_ref()
-            .is_some_and(|record| record.order.token == self.order.token && record.reached == SetupStage::PreStart);
+        // A volume that stayed active under another server's mount keeps its stage, so that its teardown is not skipped.
+        let is_plain = self.spec.mounts.is_empty() && self.spec.addresses.is_empty();
+        let is_set_up = before.as_ref().is_some_and(|record| {
+            (record.order.token == self.order.token || is_plain) && record.reached == SetupStage::PreStart
+        });
         if is_set_up && let Some(reason) = self.mount_fault() {
             return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(reason) });
         }
@@ -201,7 +222,9 @@ impl ServerResources {
         }
 
         self.record_setup(&mut record, SetupStage::PreStart)?;
-        self.stop_ocf_resource(Cleanup::AfterKill).await?;
+        if !Neighbours::of(&self.files).is_volume_in_use() {
+            self.stop_ocf_resource(Cleanup::AfterKill).await?;
+        }
         self.hook_if_any(HookStep::PreStart, Some(until)).await?;
         self.expect_mounts(&mut record)?;
 
@@ -245,6 +268,8 @@ impl ServerResources {
 
         // Record each completed stage, so that a retry resumes at the failed one.
         if record.reached == SetupStage::PreStart {
+            let freed = await_free_volume(&self.files, crate::limits::STUCK_TIMEOUT).await;
+            freed.map_err(|reason| transient(HookStep::PostStop, reason))?;
             self.stop_ocf_resource(Cleanup::AfterKill).await?;
             self.hook_if_any(HookStep::PostStop, None).await?;
             self.record_teardown(&mut record, SetupStage::Addresses);

@@ -9,6 +9,7 @@
 //!
 //! The caller renews leases and extends deadlines. The `fence` hook runs on the leader's node, not here.
 
+mod dead_end;
 mod entry;
 pub(crate) mod health;
 pub(crate) mod log_rotation;
@@ -18,6 +19,7 @@ pub(crate) mod probe;
 pub(crate) mod restart;
 mod standby;
 pub(crate) mod state_file;
+mod survivors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -44,7 +46,6 @@ use crate::limits::{
     COMMANDS_WAITING_MAX, EVENTS_WAITING_MAX, LOG_TAIL_BYTES_MAX, STUCK_CHECK_INTERVAL, STUCK_TIMEOUT,
 };
 use crate::os::clock::BootInstant;
-use crate::os::watchdog::Watchdog;
 pub use crate::shim::context::{Exec, ExecOutput};
 use crate::{Result, files};
 use owner::{Command, ExtendTarget, Owner};
@@ -333,21 +334,18 @@ impl Supervisor {
         self.addresses.set_prefixes(servers.flat_map(|added| added.prefixes.clone()).collect());
     }
 
-    /// Returns a server that is past its deadline, but whose processes or resources may remain. While there is one, the
-    /// caller must not open the machine's watchdog, because opening it counts as a keepalive.
+    /// Puts this machine's servers under a watchdog: a device or [`crate::os::watchdog::AUTO`], and its timeout. The
+    /// watchdog resets the machine if a server is not released after its deadline, even if the caller has exited.
+    ///
+    /// Call it once, before the first start, and also with `None`: servers that were started under a watchdog stay
+    /// guarded, and their deadlines must reach it.
+    ///
+    /// Returns the longest timeout that the watchdog will have, or `None` if it does not earn fence level F4.
     ///
     /// # Errors
-    /// [`Error::Closed`].
-    pub async fn overdue(&self) -> Result<Option<ServerName>> {
-        self.request(Command::Overdue).await
-    }
-
-    /// Gives the supervisor a watchdog. It sends keepalives only while no server is [overdue](Self::overdue).
-    ///
-    /// # Errors
-    /// [`Error::Closed`].
-    pub async fn guard(&self, watchdog: Watchdog) -> Result<()> {
-        self.commands.send(Command::Guard(watchdog)).await.map_err(|_| Error::Closed)
+    /// [`Error::Watchdog`], [`Error::Closed`].
+    pub async fn guard(&self, watchdog: Option<(PathBuf, Duration)>) -> Result<Option<Duration>> {
+        self.request(|reply| Command::Guard(watchdog, reply)).await?.map_err(|why| Error::Watchdog { why })
     }
 
     /// Has the shims of later starts ask their server to stop `lead` before its deadline, even if the agent is dead.
@@ -443,8 +441,8 @@ impl Supervisor {
     /// has already ended. If the call is cancelled, the stop continues.
     ///
     /// The stop needs no cooperation from the server or the shim, but it has no time limit. A process in
-    /// uninterruptible sleep can block it indefinitely, and so can a mount that another process keeps busy
-    /// ([`NodeEventKind::Stuck`]).
+    /// uninterruptible sleep can block it indefinitely ([`NodeEventKind::NeedsReset`]), and so can a mount that another
+    /// process keeps busy ([`NodeEventKind::Stuck`]).
     ///
     /// # Errors
     /// [`Error::NotHere`] if the server is not known here under this token.

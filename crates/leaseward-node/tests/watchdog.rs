@@ -1,133 +1,194 @@
-//! Tests that the watchdog receives keepalives only while no server is overdue. A file replaces the device and records
-//! them.
+//! Tests when the watchdog is armed, fed and disarmed. A file replaces the device, and records what it is sent.
 
 mod support;
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_node::{BootInstant, Error, Supervisor, Watchdog};
-use leaseward_state::server::{Hook, HookStep, ServerSpec};
-use support::node::{config, order, spec};
-use support::{Fixture, WAIT_MAX};
+use leaseward_node::{BootInstant, NodeEvent, StartOrder, StopMode, Supervisor};
+use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
+use leaseward_test_support::wait::Wait;
+use rustix::process::Signal;
+use support::node::{TOKEN, event_summaries, order, server_name, shell, supervise};
+use support::resources::add_hooks;
+use support::watchdog::{Device, TIMEOUT};
+use support::{Fixture, WAIT_MAX, signal};
+use tokio::sync::mpsc::Receiver;
 
-/// The shortest timeout that a device accepts.
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// Long enough to see keepalives before it ends.
+const LEASE: Duration = Duration::from_secs(4);
 
-fn device(fixture: &Fixture) -> PathBuf {
-    let path = fixture.path().join("watchdog");
-    fs::write(&path, b"").expect("made");
-    path
+fn leased(spec: ServerSpec) -> StartOrder {
+    StartOrder { deadline: BootInstant::now() + LEASE, ..order(spec) }
 }
 
-fn keepalives(device: &Path) -> Vec<u8> {
-    fs::read(device).expect("readable")
+fn sleeper() -> ServerSpec {
+    shell("exec sleep 60")
 }
 
-/// Returns whether the device gets a keepalive within its timeout.
-async fn is_fed(device: &Path) -> bool {
-    let before = keepalives(device).len();
-    let started_at = tokio::time::Instant::now();
-    while started_at.elapsed() < TIMEOUT {
-        if keepalives(device).len() > before {
-            return true;
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
+/// Returns a server whose teardown fails until the returned file exists.
+fn unreleasable(fixture: &Fixture) -> (ServerSpec, PathBuf) {
+    let (mut spec, go) = (sleeper(), fixture.path().join("go"));
+    add_hooks(&mut spec, &[HookStep::PostStop], &format!("test -e {}", go.display()));
+    (spec, go)
+}
+
+async fn guarded(fixture: &Fixture, device: &Device) -> (Supervisor, Receiver<NodeEvent>) {
+    let (supervisor, _, events) = supervise(fixture).await;
+    device.guard(&supervisor).await;
+    (supervisor, events)
+}
+
+async fn exit(supervisor: Supervisor, mut events: Receiver<NodeEvent>) {
+    drop(supervisor);
+    while events.recv().await.is_some() {}
+}
+
+/// Returns the feeder of the fixture's run directory.
+fn feeder(fixture: &Fixture) -> Option<u32> {
+    let arguments = format!("--watchdog\0{}\0", fixture.path().join("run").display());
+    let mut pids = fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    pids.find(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.ends_with(&arguments)))
+}
+
+async fn feeder_exits(fixture: &Fixture) {
+    let mut wait = Wait::within(WAIT_MAX);
+    while feeder(fixture).is_some() {
+        assert!(wait.again().await, "the feeder stays");
     }
-    false
-}
-
-#[test]
-fn missing_device_is_an_error() {
-    assert!(Watchdog::open(Path::new("/nonexistent/watchdog"), TIMEOUT).is_err());
 }
 
 mod timed {
     use super::*;
 
     #[tokio::test]
-    async fn watchdog_gets_keepalives_and_is_disarmed_when_no_server_remains() {
+    async fn missing_device_is_an_error_and_leaves_no_feeder() {
         let fixture = Fixture::new(None);
-        let device = device(&fixture);
-        let watchdog = Watchdog::open(&device, TIMEOUT).expect("opened");
-        assert_eq!(watchdog.timeout(), TIMEOUT);
-        let (supervisor, ..) = Supervisor::open(config(&fixture)).await.expect("opened");
-        supervisor.guard(watchdog).await.expect("the supervisor is running");
-        assert!(is_fed(&device).await && is_fed(&device).await);
-        drop(supervisor);
-        let started_at = tokio::time::Instant::now();
-        while keepalives(&device).last() != Some(&b'V') {
-            assert!(started_at.elapsed() < WAIT_MAX, "the watchdog was not disarmed");
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        let (supervisor, ..) = supervise(&fixture).await;
+        let error = supervisor.guard(Some((fixture.path().join("none"), TIMEOUT))).await.expect_err("no device");
+        assert!(error.code() == "LW0343" && error.to_string().contains("none: No such file"), "{error}");
+        feeder_exits(&fixture).await;
     }
 
     #[tokio::test]
-    async fn watchdog_gets_no_keepalive_while_an_expired_servers_resources_remain() {
+    async fn watchdog_is_armed_only_from_before_a_setup_until_the_teardown() {
         let fixture = Fixture::new(None);
-        let device = device(&fixture);
-        let watchdog = Watchdog::open(&device, TIMEOUT).expect("opened");
-        let (supervisor, ..) = Supervisor::open(config(&fixture)).await.expect("opened");
-        supervisor.guard(watchdog).await.expect("the supervisor is running");
-        // The server's teardown fails until the test allows it.
-        let (hook, go) = (fixture.path().join("hook"), fixture.path().join("go"));
-        fs::write(&hook, format!("#!/bin/sh\ntest -e {} || exit 1\n", go.display())).expect("written");
-        fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).expect("executable");
-        let hook = Hook { command: vec![hook.to_str().expect("text").to_owned()], timeout_ms: 5_000 };
-        let spec = ServerSpec { hooks: [(HookStep::PostStop, hook)].into(), ..spec(&["sleep", "1000"]) };
-        let mut order = order(spec);
-        order.deadline = BootInstant::now() + Duration::from_secs(3);
-        supervisor.start(order).await.expect("started");
-        assert!(is_fed(&device).await, "keepalives continue before the deadline");
+        let device = Device::new(&fixture);
+        let (supervisor, events) = guarded(&fixture, &device).await;
+        assert!(device.is_disarmed() && !device.is_fed().await);
 
-        let started_at = tokio::time::Instant::now();
-        while is_fed(&device).await {
-            assert!(started_at.elapsed() < WAIT_MAX, "the keepalives did not stop");
-        }
-        // An agent that starts now must not send a keepalive either, by opening the device.
-        assert!(supervisor.overdue().await.expect("the supervisor is running").is_some());
-        drop(supervisor);
-        let (supervisor, ..) = loop {
-            match Supervisor::open(config(&fixture)).await {
-                Err(Error::Busy { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
-                opened => break opened.expect("opened"),
+        let mut spec = sleeper();
+        let is_armed = format!("test \"$(tail -c 1 {} | tr '\\0' k)\" = k", device.0.display());
+        add_hooks(&mut spec, &[HookStep::PreStart, HookStep::PostStop], &is_armed);
+        supervisor.start(order(spec)).await.expect("armed before the hook");
+        assert!(device.is_fed().await);
+        supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.expect("stopped");
+        device.until_disarmed().await;
+
+        // A failed start holds nothing either.
+        supervisor.start(order(support::node::spec(&["/nonexistent"]))).await.expect_err("no such program");
+        exit(supervisor, events).await;
+        assert!(device.is_disarmed());
+        feeder_exits(&fixture).await;
+    }
+
+    #[tokio::test]
+    async fn nothing_starts_if_the_watchdog_cannot_be_armed() {
+        let fixture = Fixture::new(None);
+        let device = Device::new(&fixture);
+        let (supervisor, _events) = guarded(&fixture, &device).await;
+        fs::remove_file(&device.0).expect("removed");
+        let error = supervisor.start(order(sleeper())).await.expect_err("refused");
+        assert!(error.to_string().contains("LW0343"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn stuck_teardown_starves_the_watchdog_only_after_the_deadline_and_under_any_later_agent() {
+        let fixture = Fixture::new(None);
+        let device = Device::new(&fixture);
+        let (supervisor, mut events) = guarded(&fixture, &device).await;
+        let (spec, go) = unreleasable(&fixture);
+        let order = leased(spec);
+        let deadline = order.deadline;
+        supervisor.start(order).await.expect("started");
+        supervisor.end(&server_name(), TOKEN).await.expect_err("it remains");
+        event_summaries(&mut events, "stuck at post_stop").await;
+        supervisor.extend(&server_name(), TOKEN, deadline + LEASE).await.expect("extended");
+
+        // The next agent has no watchdog, and does not know the deadline.
+        exit(supervisor, events).await;
+        let (supervisor, _, events) = supervise(&fixture).await;
+        supervisor.guard(None).await.expect("connected");
+        device.until_starved(deadline + LEASE).await;
+
+        exit(supervisor, events).await;
+        let sent = device.sent();
+        let (_supervisor, _events) = guarded(&fixture, &device).await;
+        assert!(!device.is_fed().await && device.sent() == sent, "a new agent postponed the reset");
+        fs::write(go, "").expect("written");
+        device.until_disarmed().await;
+    }
+
+    #[tokio::test]
+    async fn without_an_agent_only_what_outlives_its_processes_starves_the_watchdog() {
+        let case = async |spec: fn(&Fixture) -> ServerSpec, is_reset: bool| {
+            let fixture = Fixture::new(None);
+            let device = Device::new(&fixture);
+            let (supervisor, events) = guarded(&fixture, &device).await;
+            let order = leased(spec(&fixture));
+            let deadline = order.deadline;
+            supervisor.start(order).await.expect("started");
+            exit(supervisor, events).await;
+            if is_reset {
+                device.until_starved(deadline).await;
+            }
+            feeder_exits(&fixture).await;
+            assert_eq!(device.is_disarmed(), !is_reset);
+        };
+        tokio::join!(
+            case(|_| sleeper(), false),
+            case(|fixture| unreleasable(fixture).0, true),
+            case(|_| ServerSpec { requires_fence: FenceLevel::F4, ..sleeper() }, true),
+        );
+    }
+
+    #[tokio::test]
+    async fn wiped_run_directory_proves_no_release() {
+        let fixture = Fixture::new(None);
+        let device = Device::new(&fixture);
+        let (supervisor, events) = guarded(&fixture, &device).await;
+        let order = leased(unreleasable(&fixture).0);
+        let deadline = order.deadline;
+        supervisor.start(order).await.expect("started");
+        exit(supervisor, events).await;
+        fs::remove_dir_all(fixture.path().join("run")).expect("wiped");
+        device.until_starved(deadline).await;
+        feeder_exits(&fixture).await;
+    }
+
+    #[tokio::test]
+    async fn killed_feeder_is_replaced_but_its_successor_does_not_postpone_a_reset() {
+        let fixture = Fixture::new(None);
+        let device = Device::new(&fixture);
+        let (supervisor, _events) = guarded(&fixture, &device).await;
+        let (spec, go) = unreleasable(&fixture);
+        let order = leased(spec);
+        let deadline = order.deadline;
+        supervisor.start(order).await.expect("started");
+        let replace = async || {
+            let (old, mut wait) = (feeder(&fixture).expect("a feeder"), Wait::within(WAIT_MAX));
+            signal(old, Signal::KILL);
+            while feeder(&fixture).is_none_or(|new| new == old) {
+                assert!(wait.again().await, "the feeder was not replaced");
             }
         };
-        let started_at = tokio::time::Instant::now();
-        while supervisor.overdue().await.expect("the supervisor is running").is_none() {
-            assert!(started_at.elapsed() < WAIT_MAX, "the next agent did not detect the overdue server");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        fs::write(&go, b"").expect("written");
-        let started_at = tokio::time::Instant::now();
-        while supervisor.overdue().await.expect("the supervisor is running").is_some() {
-            assert!(started_at.elapsed() < WAIT_MAX, "the teardown did not complete");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        supervisor.guard(Watchdog::open(&device, TIMEOUT).expect("opened")).await.expect("the supervisor is running");
-        let started_at = tokio::time::Instant::now();
-        while !is_fed(&device).await {
-            assert!(started_at.elapsed() < WAIT_MAX, "the keepalives did not resume");
-        }
-    }
+        replace().await;
+        device.until_starved(deadline).await;
 
-    #[tokio::test]
-    async fn agent_that_exits_with_a_running_server_leaves_the_watchdog_armed() {
-        let fixture = Fixture::new(None);
-        let device = device(&fixture);
-        let watchdog = Watchdog::open(&device, TIMEOUT).expect("opened");
-        let (supervisor, ..) = Supervisor::open(config(&fixture)).await.expect("opened");
-        supervisor.guard(watchdog).await.expect("the supervisor is running");
-        let mut order = order(spec(&["sleep", "1000"]));
-        order.deadline = BootInstant::now() + Duration::from_secs(3);
-        supervisor.start(order).await.expect("started");
-        drop(supervisor);
-        let started_at = tokio::time::Instant::now();
-        while is_fed(&device).await {
-            assert!(started_at.elapsed() < WAIT_MAX, "the keepalives did not stop");
-        }
-        assert_ne!(keepalives(&device).last(), Some(&b'V'), "the watchdog must stay armed");
+        let sent = device.sent();
+        replace().await;
+        assert!(!device.is_fed().await && device.sent() == sent);
+        fs::write(go, "").expect("written");
     }
 }

@@ -92,7 +92,6 @@ async fn run(
     let no_writes = Mode::WGRP | Mode::WOTH;
     umask(umask(no_writes) | no_writes);
 
-    // Before a watchdog is opened, because the default action of a signal would then reset the machine.
     let (stop_requested, stop_signal, mut tasks) = (CancellationToken::new(), stopped(), TaskSet::new());
     let request_stop = stop_requested.clone();
     tasks.spawn(async move {

@@ -48,7 +48,8 @@ pub struct AgentConfig {
     /// Whether the kernel drops the packets of floating addresses after their deadline (fence level F3). Default:
     /// `false`.
     pub network_fence: bool,
-    /// The watchdog device and its timeout (fence level F4). The device resets the machine unless the agent pets it.
+    /// The watchdog and its timeout (fence level F4). It resets the machine if a server is not released after its
+    /// lease. The path `auto` selects a hardware watchdog, or else loads `softdog`. Default: `None`.
     pub watchdog: Option<(PathBuf, Duration)>,
     /// Interfaces for floating addresses, by subnet such as `10.0.0.0/24`. Other addresses are matched against the
     /// interfaces' own subnets.
@@ -62,7 +63,7 @@ pub struct AgentConfig {
     /// The readiness state reported to load balancers.
     pub readiness: Arc<Readiness>,
     /// How long a stopping agent keeps renewing its servers while config sync and timers finish. The caller should wait
-    /// a little longer than this, so that the watchdog can be disarmed. Default: 4 s.
+    /// a little longer than this. Default: 4 s.
     pub renewed_while_stopping: Duration,
     /// The blob store of a voter in this process, if any. The agent does not fetch blobs that the voter has or is
     /// receiving.

@@ -235,7 +235,7 @@ pub fn watchdog_at(device: Option<&Path>) -> Finding {
     let Some(device) = device else {
         return ok(NAME, "not measured: no device given (--watchdog DEVICE, or machine.watchdog in --config)");
     };
-    let advice = "load a watchdog driver and give this user exclusive write access to the device; see LW0343";
+    let advice = "run as root with machine.watchdog = \"auto\", or name a device that is free; see LW0343";
     match watchdog::inspect(device) {
         Ok(info) if info.is_taken || !info.is_device => {
             bad(NAME, State::Warning, watchdog_words(device, &info), advice)
@@ -254,7 +254,7 @@ pub fn watchdog_words(device: &Path, info: &WatchdogInfo) -> String {
     }
     let name = if info.identity.is_empty() { String::new() } else { format!(" ({})", info.identity) };
     if info.is_taken {
-        return format!("{device}{name} is already armed: in use by another program");
+        return format!("{device}{name} is already armed: in use by another program, or by an agent with servers");
     }
     let timeout = info.timeout.map_or("timeout unknown".to_owned(), |time| format!("timeout {time:?}"));
     format!("{device}{name} is writable, {timeout}; not measured: opening arms it, which could reset this machine")
@@ -263,11 +263,10 @@ pub fn watchdog_words(device: &Path, info: &WatchdogInfo) -> String {
 /// Returns the highest fence level that this user could reach, given its privileges and the other findings.
 fn max_level(level: FenceLevel, network: &Finding, watchdog: Option<&Finding>) -> FenceLevel {
     match level {
-        FenceLevel::F2 if network.state != State::Ok => FenceLevel::F2,
         FenceLevel::F2 if watchdog.is_some_and(|watchdog_finding| watchdog_finding.state == State::Ok) => {
             FenceLevel::F4
         }
-        FenceLevel::F2 => FenceLevel::F3,
+        FenceLevel::F2 if network.state == State::Ok => FenceLevel::F3,
         level => level,
     }
 }
@@ -338,10 +337,10 @@ mod tests {
     }
 
     #[test]
-    fn each_level_needs_the_one_below() {
+    fn watchdog_needs_f2_but_no_network_fence() {
         use FenceLevel::{F1, F2, F3, F4};
         let (good, poor) = (ok("x", "y"), bad("x", State::Warning, "y", "z"));
-        assert_eq!(max_level(F2, &poor, Some(&good)), F2);
+        assert_eq!((max_level(F2, &poor, None), max_level(F2, &poor, Some(&good))), (F2, F4));
         assert_eq!(
             (max_level(F2, &good, None), max_level(F2, &good, Some(&poor)), max_level(F2, &good, Some(&good))),
             (F3, F3, F4)

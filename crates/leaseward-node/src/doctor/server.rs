@@ -33,7 +33,7 @@ pub fn check(spec: &ServerSpec, interfaces: &BTreeMap<String, String>) -> Vec<Fi
     if !spec.addresses.is_empty() && !spec.hooks.contains_key(&HookStep::AddressAdd) {
         findings.extend(spec.addresses.iter().map(|each| address(each, interfaces)));
         findings.push(privileges("a floating address", CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW));
-        if spec.requires_fence >= FenceLevel::F3 || spec.addresses.iter().any(|address| address.network_fence) {
+        if spec.requires_fence == FenceLevel::F3 || spec.addresses.iter().any(|address| address.network_fence) {
             findings.push(nftables());
         }
     }
@@ -58,8 +58,8 @@ pub fn fence(spec: &ServerSpec, level: FenceLevel) -> Finding {
         _ if level >= spec.requires_fence => return ok("fence level", fact),
         FenceLevel::F0 => "allow namespaces, or set requires_fence = \"F0\" and a grace; see LW0322",
         FenceLevel::F1 => "run the agent and this check as root, with machine.real_time = true",
-        FenceLevel::F2 => "set machine.network_fence = true, and for F4 also machine.watchdog",
-        FenceLevel::F3 => "set machine.watchdog",
+        FenceLevel::F2 if spec.requires_fence == FenceLevel::F3 => "set machine.network_fence = true",
+        FenceLevel::F2 | FenceLevel::F3 => "set machine.watchdog = \"auto\"",
         FenceLevel::F4 | FenceLevel::F5 => "add hooks.fence to the spec",
     };
     bad("fence level", State::Failed, fact, advice)

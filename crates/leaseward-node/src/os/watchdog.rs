@@ -1,10 +1,11 @@
 //! The watchdog device, which resets the machine unless it receives keepalives (fence level F4).
 //!
-//! Invariants:
-//! - Keepalives are sent only while every server past its deadline is dead and its resources are released. If the
-//!   kernel cannot finish that (uninterruptible sleep, a busy mount), the machine is reset.
-//! - The watchdog is disarmed only when no server remains on this machine.
-//! - The watchdog qualifies for F4 only if it stays armed when the agent is killed ([`Watchdog::weakness`]).
+//! Opening a device arms it and counts as a keepalive, and so does a close without the byte that disarms it. The
+//! feeder (`crate::feeder`) decides when to do which.
+//!
+//! Invariant: a watchdog qualifies for F4 only if it stays armed when its feeder is killed.
+
+mod auto;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -15,7 +16,14 @@ use std::time::Duration;
 use libc::c_int;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
+pub(crate) use self::auto::choose;
 use crate::os::kernel;
+
+/// Stands for a device, and selects a hardware watchdog or else `softdog`.
+pub const AUTO: &str = "auto";
+
+/// The weakness of a file that stands in for a device.
+pub(crate) const NOT_A_DEVICE: &str = "the path is not a device, so it cannot reset the machine";
 
 /// Written before the device is closed, this disarms the watchdog.
 const DISARM: &[u8] = b"V";
@@ -31,11 +39,12 @@ const LEGACY_DEVICE: (u32, u32) = (10, 130);
 
 /// An open watchdog.
 #[derive(Debug)]
-pub struct Watchdog {
+pub(crate) struct Watchdog {
     device: File,
     path: PathBuf,
     timeout: Duration,
     weakness: Option<&'static str>,
+    can_disarm: bool,
 }
 
 /// Properties of a watchdog that can be read without opening the device.
@@ -51,18 +60,16 @@ pub struct WatchdogInfo {
     pub is_taken: bool,
 }
 
-#[doc(hidden)]
-pub use WatchdogInfo as Seen;
-
-#[doc(hidden)]
-pub use inspect as look;
-
 /// Inspects a watchdog without opening it. Opening arms a watchdog, and many can never be disarmed again. So this reads
 /// only the device's permissions and its attributes in `sysfs`.
 ///
 /// # Errors
 /// Why an agent run by this user could not use it; [`io::ErrorKind::InvalidInput`] if it is no watchdog.
 pub fn inspect(path: &Path) -> io::Result<WatchdogInfo> {
+    if path == Path::new(AUTO) { auto::inspect() } else { inspect_device(path) }
+}
+
+fn inspect_device(path: &Path) -> io::Result<WatchdogInfo> {
     let metadata = std::fs::metadata(path)?;
     if !metadata.file_type().is_char_device() {
         OpenOptions::new().append(true).open(path)?;
@@ -70,40 +77,50 @@ pub fn inspect(path: &Path) -> io::Result<WatchdogInfo> {
     }
 
     accessat(CWD, path, Access::WRITE_OK, AtFlags::EACCESS)?;
-    let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
-    let sysfs_dir = match (major, minor) {
-        LEGACY_DEVICE => PathBuf::from("/sys/class/watchdog/watchdog0"),
-        _ => PathBuf::from(format!("/sys/dev/char/{major}:{minor}")),
-    };
-    let read_attribute = |name: &str| std::fs::read_to_string(sysfs_dir.join(name)).map(|text| text.trim().to_owned());
-    let is_watchdog =
-        (major, minor) == LEGACY_DEVICE || read_attribute("identity").is_ok() || read_attribute("timeout").is_ok();
-    if !is_watchdog {
+    let (identity, timeout) = (attribute(path, "identity"), seconds(path, "timeout"));
+    let number = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
+    if number != LEGACY_DEVICE && identity.is_none() && timeout.is_none() {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the device is not a watchdog"));
     }
-
-    let timeout = read_attribute("timeout").ok().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
-    let is_taken = read_attribute("state").is_ok_and(|state| state == "active");
-    Ok(WatchdogInfo { is_device: true, timeout, identity: read_attribute("identity").unwrap_or_default(), is_taken })
+    let is_taken = attribute(path, "state").as_deref() == Some("active");
+    Ok(WatchdogInfo { is_device: true, timeout, identity: identity.unwrap_or_default(), is_taken })
 }
 
-/// Returns whether a watchdog may be counting, so that opening it would delay a reset. An unknown state counts.
-#[must_use]
-pub fn may_be_counting(path: &Path) -> bool {
+/// Returns the timeout that a watchdog will have, if it is not armed and could never be disarmed again.
+///
+/// # Errors
+/// As [`inspect`].
+pub(crate) fn timeout_without_arming(path: &Path, wanted: Duration) -> io::Result<Option<Duration>> {
+    if attribute(path, "nowayout").as_deref() != Some("1") || may_be_counting(path) {
+        return Ok(None);
+    }
+    inspect_device(path)?;
+    Ok(Some(wanted.max(seconds(path, "min_timeout").unwrap_or_default())))
+}
+
+/// Returns whether a watchdog may be counting. An unknown state counts.
+fn may_be_counting(path: &Path) -> bool {
     !path.is_file() && attribute(path, "state").as_deref() != Some("inactive")
 }
 
-/// Reads a sysfs attribute of exactly this device. `/dev/watchdog` has none: it may be IPMI's, which is not
-/// `watchdog0`.
+/// Reads a sysfs attribute of a device.
 fn attribute(device: &Path, name: &str) -> Option<String> {
     let number = std::fs::metadata(device).ok()?.rdev();
-    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
-    Some(std::fs::read_to_string(format!("/sys/dev/char/{major}:{minor}/{name}")).ok()?.trim().to_owned())
+    let path = match (rustix::fs::major(number), rustix::fs::minor(number)) {
+        // If a driver such as IPMI's has taken the legacy device, the kernel creates no `watchdog0`.
+        LEGACY_DEVICE => format!("/sys/class/watchdog/watchdog0/{name}"),
+        (major, minor) => format!("/sys/dev/char/{major}:{minor}/{name}"),
+    };
+    Some(std::fs::read_to_string(path).ok()?.trim().to_owned())
+}
+
+fn seconds(device: &Path, name: &str) -> Option<Duration> {
+    attribute(device, name)?.parse().ok().map(Duration::from_secs)
 }
 
 fn driver_weakness(options: u32, nowayout: Option<&str>) -> Option<&'static str> {
     (options & MAGIC_CLOSE == 0 && nowayout != Some("1"))
-        .then_some("the driver disarms when the agent is killed: load it with nowayout=1, and use /dev/watchdogN")
+        .then_some("the driver disarms when its feeder is killed: use machine.watchdog = \"auto\"")
 }
 
 /// Returns the timeout in force: the one that was set, or else the driver's own.
@@ -112,7 +129,7 @@ fn effective_timeout(device: &mut File, mut seconds: c_int, was_counting: bool) 
     if let Ok(seconds @ 1..) = set.or_else(|_| kernel::watchdog_timeout(device)) {
         return Ok(seconds);
     }
-    // Opening the device armed it, and no agent will send keepalives.
+    // Opening the device armed it, and no feeder will send keepalives.
     if !was_counting {
         device.write_all(DISARM)?;
     }
@@ -121,45 +138,45 @@ fn effective_timeout(device: &mut File, mut seconds: c_int, was_counting: bool) 
 
 impl Watchdog {
     /// Opens and so arms a watchdog, and sets its timeout in whole seconds, at least one. A driver that refuses the
-    /// timeout keeps its own.
+    /// timeout keeps its own, and so does a device that is already counting with a shorter one.
     ///
     /// # Errors
     /// The device's I/O errors; [`io::ErrorKind::InvalidInput`] if it is no watchdog, or its timeout is unknown.
-    pub fn open(path: &Path, timeout: Duration) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path, timeout: Duration) -> io::Result<Self> {
         let was_counting = may_be_counting(path);
+        let timeout = seconds(path, "timeout").filter(|_| was_counting).map_or(timeout, |current| current.min(timeout));
+        let nowayout = attribute(path, "nowayout");
         let mut device = OpenOptions::new().append(true).open(path)?;
 
         let mut seconds = c_int::try_from(timeout.as_secs().max(1)).unwrap_or(c_int::MAX);
-        let mut weakness = Some("the path is not a device, so it cannot reset the machine");
+        let mut weakness = Some(NOT_A_DEVICE);
         let kind = device.metadata()?.file_type();
         if kind.is_char_device() || kind.is_block_device() {
             let options = kernel::watchdog_options(&device).map_err(|errno| {
                 io::Error::new(io::ErrorKind::InvalidInput, format!("the device is not a watchdog: {errno}"))
             })?;
-            weakness = driver_weakness(options, attribute(path, "nowayout").as_deref());
+            weakness = driver_weakness(options, nowayout.as_deref());
             seconds = effective_timeout(&mut device, seconds, was_counting)?;
         }
 
         device.write_all(KEEPALIVE)?;
         let timeout = Duration::from_secs(u64::try_from(seconds).unwrap_or(1));
-        Ok(Self { device, path: path.to_owned(), timeout, weakness })
+        let can_disarm = weakness.is_some() || nowayout.as_deref() == Some("0");
+        Ok(Self { device, path: path.to_owned(), timeout, weakness, can_disarm })
     }
 
     /// Returns why the watchdog may fail to reset the machine, if so. It does not earn fence level F4 then.
-    #[must_use]
-    pub fn weakness(&self) -> Option<&'static str> {
+    pub(crate) fn weakness(&self) -> Option<&'static str> {
         self.weakness
     }
 
     /// Returns the time without a keepalive after which the watchdog resets the machine, as the device reported it.
-    #[must_use]
-    pub fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         self.timeout
     }
 
     /// Returns the path of the device.
-    #[must_use]
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
@@ -168,9 +185,15 @@ impl Watchdog {
         self.device.write_all(KEEPALIVE)
     }
 
+    /// Returns whether [`Self::disarm`] is known to work. With `nowayout`, the kernel accepts it and goes on counting.
+    pub(crate) fn can_disarm(&self) -> bool {
+        self.can_disarm
+    }
+
     /// Disarms the watchdog, so that the machine is not reset when the keepalives stop.
-    pub(crate) fn disarm(mut self) -> io::Result<()> {
-        self.device.write_all(DISARM)
+    pub(crate) fn disarm(mut self) {
+        // Only a device that is gone refuses the write.
+        let _ = self.device.write_all(DISARM);
     }
 }
 

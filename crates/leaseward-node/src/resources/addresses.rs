@@ -88,7 +88,9 @@ impl ServerResources {
 
 /// Returns an address with the network fence enabled if the address or the required fence level asks for it.
 fn fenced(address: &FloatingAddress, required: FenceLevel) -> FloatingAddress {
-    FloatingAddress { network_fence: address.network_fence || required >= FenceLevel::F3, ..address.clone() }
+    // Above F3, the address has long expired when the leader's wait ends, so a machine does not need nftables.
+    let is_implied = required == FenceLevel::F3 || required > FenceLevel::F3 && crate::address::inspect::has_nft();
+    FloatingAddress { network_fence: address.network_fence || is_implied, ..address.clone() }
 }
 
 #[cfg(test)]
@@ -108,7 +110,9 @@ mod tests {
         };
         for level in FenceLevel::ALL {
             assert!(fenced(&address(true), level).network_fence);
-            assert_eq!(fenced(&address(false), level).network_fence, level >= FenceLevel::F3, "{level}");
+            let highest = if crate::address::inspect::has_nft() { FenceLevel::F5 } else { FenceLevel::F3 };
+            let is_implied = (FenceLevel::F3..=highest).contains(&level);
+            assert_eq!(fenced(&address(false), level).network_fence, is_implied, "{level}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Mounts a server's file systems in order and unmounts them in reverse, with the system's `mount` and `umount`.
 //!
 //! Invariants:
-//! - An existing mount of the right device counts as done. Any other mount at the mount point fails the step and is
-//!   left alone.
+//! - An existing mount of the right device counts as done, unless it is dead. Any other mount at the mount point fails
+//!   the step and is left alone.
 //! - The mount table, not an exit code, decides whether an unmount is complete.
 //! - Unmounting goes by the mount's recorded identity, so it works after the device is renamed or the mount is moved.
 //! - Without a recorded identity, any mount at the mount point that could be the server's blocks the teardown.
@@ -18,6 +18,7 @@ use super::{DeadlineWatch, Failure, Record, ServerResources, transient};
 use crate::hook::kill_leftovers;
 use crate::hook::outcome::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
+use crate::resources::mount::neighbours::Neighbours;
 use crate::resources::mount::{
     ExpectedMount, Identity, Mounted, Progress, holders, is_from, propagate_unmounts, prove_released, resolve_point,
     table,
@@ -92,6 +93,19 @@ fn recorded_mounts(record: &Record) -> &[Mount] {
     if let Work::Server { spec, .. } = &record.order.work { &spec.mounts } else { &[] }
 }
 
+impl Record {
+    /// Returns the path and the identity of each mount that was seen. It may be gone by now.
+    pub(super) fn seen_mounts(&self) -> impl Iterator<Item = &(PathBuf, Identity)> {
+        let former = self.former_mounts.iter().map(|former| &former.record);
+        self.mounts.iter().flatten().chain(former).filter_map(|mount| mount.seen.as_ref())
+    }
+
+    /// Returns the devices of those mounts.
+    pub(crate) fn mount_sources(&self) -> impl Iterator<Item = &str> {
+        self.seen_mounts().map(|(_, identity)| identity.source())
+    }
+}
+
 impl ServerResources {
     /// Prepares the mounts that an earlier instance could not release for this one. The setup then finds them mounted.
     pub(super) async fn take_over_mounts(&self, earlier: &mut Record, until: &DeadlineWatch) -> Result<(), Failure> {
@@ -151,7 +165,8 @@ impl ServerResources {
                     self.record_mount(record, mount, Some(entry))?;
                 }
             }
-            return Ok(());
+            // The hook may have found them mounted.
+            return self.require_live_mounts(record).await;
         }
         for mount in &self.spec.mounts {
             self.mount(record, mount, until).await?;
@@ -174,7 +189,9 @@ impl ServerResources {
         let before = read()?;
         if let Some(entry) = before.iter().rfind(|entry| entry.point == at) {
             if is_from(entry, mount) {
-                return self.record_mount(record, mount, Some(entry));
+                // Recorded first, so that the teardown unmounts it if it is dead.
+                self.record_mount(record, mount, Some(entry))?;
+                return self.require_live_mounts(record).await;
             }
             return Err(failed(HookOutcome::WrongHere, format!("{} is mounted there", entry.source)));
         }
@@ -213,12 +230,18 @@ impl ServerResources {
         self.write(record).map_err(Failure::launch)
     }
 
-    /// Describes a mount that was lost, replaced or made read-only. What cannot be read is no fault. Blocks.
+    /// Describes a mount that was lost, replaced, made read-only or shut down. What cannot be read is no fault. Blocks.
     pub(crate) fn mount_fault(&self) -> Option<String> {
-        let mounts = self.record().ok()??.mounts?.into_iter();
+        let record = self.record().ok()??;
+        let points: Vec<_> = record.seen_mounts().map(|(point, _)| point.clone()).collect();
+        let mounts = record.mounts?.into_iter();
         let expected: Vec<_> =
             mounts.filter_map(|mount| mount.expected.or(mount.seen.map(ExpectedMount::present))).collect();
-        let check = || table().ok().and_then(|table| expected.iter().find_map(|mount| mount.fault(&table)));
+        let check = || {
+            let table = table().ok()?;
+            let lost = expected.iter().find_map(|mount| mount.fault(&table));
+            lost.or_else(|| table.iter().filter(|entry| points.contains(&entry.point)).find_map(shutdown_fault))
+        };
         // A table that changes while it is read can lack a line.
         check().and_then(|_| check())
     }
@@ -226,11 +249,14 @@ impl ServerResources {
     /// Unmounts everything in reverse order, with the `unmount` hook or the built-in step. Waits until the mount table
     /// proves it.
     pub(super) async fn unmount_all(&self, record: &Record) -> Result<(), Failure> {
-        let by_hook = self.hook_if_any(HookStep::Unmount, None).await?;
+        // A disk that another server has too is released by the last of them.
+        let neighbours = Neighbours::of(&self.files);
+        let must_stay = |mount: &Mount| neighbours.shares(mount) == Some(true);
+        let by_hook = !self.spec.mounts.iter().any(must_stay) && self.hook_if_any(HookStep::Unmount, None).await?;
         // A hook that mounts may do so from any device.
         let any = by_hook || self.hook(HookStep::Mount).is_some();
         let mut unmounted = Vec::new();
-        for mount in self.spec.mounts.iter().rev() {
+        for mount in self.spec.mounts.iter().rev().filter(|mount| !must_stay(mount)) {
             let target = UnmountTarget::new(mount, record.mounts.as_deref(), any);
             unmounted.push((self.unmount(&target, by_hook).await?, target));
         }
@@ -240,6 +266,7 @@ impl ServerResources {
         }
 
         // Only now, because several of the mounts may be of one disk.
+        unmounted.retain(|(_, target)| neighbours.shares(target.mount).is_none());
         for (points, UnmountTarget { mount, point, progress, .. }) in unmounted {
             let mount = mount.clone();
             let proof = spawn_blocking(move || prove_released(&mount, &progress, &points)).await;
@@ -293,6 +320,13 @@ impl ServerResources {
         }
         Ok(points)
     }
+}
+
+/// Describes an XFS that has shut down, which the mount table does not show. Reading its root needs no disk.
+fn shutdown_fault(mounted: &Mounted) -> Option<String> {
+    let error = (mounted.fs_type == "xfs").then(|| mounted.point.metadata())?.err()?;
+    (error.raw_os_error() == Some(libc::EIO))
+        .then(|| format!("the file system at {} has shut down", mounted.point.display()))
 }
 
 fn stuck_at(at: &Path, reason: String) -> Failure {

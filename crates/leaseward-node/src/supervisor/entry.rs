@@ -10,13 +10,14 @@ use leaseward_state::token::FencingToken;
 use tokio::sync::{Mutex, Notify, oneshot, watch};
 use tokio::task::AbortHandle;
 
+use super::dead_end::DeadEnd;
 use super::{NodeConfig, NodeEventKind, Phase, ServerReport, Started, StopMode};
 use crate::error::Error;
 use crate::hook::outcome::HookOutcome;
-use crate::limits::WATCHDOG_GRACE;
 use crate::os::clock::BootInstant;
 use crate::os::file_limit;
 use crate::os::process::Pidfd;
+use crate::resources::obstacle::Obstacle;
 use crate::resources::{self, Failure};
 use crate::shim::launch::Running;
 use crate::shim::link::Link;
@@ -52,8 +53,8 @@ pub(super) enum Notice {
     PostStartDone(Result<(), Failure>),
     /// `pre_stop` failed.
     PreStopFailed(Failure),
-    /// The result of an attempt to tear down the server's resources.
-    TeardownDone(Result<(), Failure>),
+    /// The result of an attempt to tear down the server's resources, and what is behind a failure.
+    TeardownDone(Result<(), Failure>, Option<Obstacle>),
     TeardownDue,
     Checked(Result<(), String>, Verdict),
     /// A mount that had a fault is intact again.
@@ -130,6 +131,7 @@ pub(super) struct Entry {
     pub(super) stopped: Vec<oneshot::Sender<Certificate>>,
     pub(super) start_waiters: Vec<oneshot::Sender<Result<Started>>>,
     pub(super) mounts_fate: MountsFate,
+    pub(super) dead_end: DeadEnd,
 }
 
 /// What the cluster has decided on mounts that a teardown cannot release.
@@ -214,18 +216,8 @@ impl Entry {
             stopped: Vec::new(),
             start_waiters: Vec::new(),
             mounts_fate: MountsFate::Undecided,
+            dead_end: DeadEnd::default(),
         }
-    }
-
-    /// Returns whether the deadline passed a while ago, and a process or resource of the server may remain.
-    pub(super) fn is_overdue(&self, now: BootInstant) -> bool {
-        let is_released = match &self.state {
-            State::Over(_) => true,
-            // No process runs between two attempts, but the resources stay set up.
-            State::Waiting => !resources::has_resources(&self.spec, self.unit.as_deref()),
-            State::Launching | State::Running { .. } | State::Dying | State::Ending { .. } => false,
-        };
-        !is_released && now.saturating_since(self.deadline) > WATCHDOG_GRACE
     }
 
     /// Returns whether the current run is being stopped, for any reason.

@@ -6,6 +6,7 @@
 
 mod actions;
 mod adopt;
+mod dead_ends;
 mod downtime;
 mod former;
 pub(crate) mod held_mounts;
@@ -13,9 +14,11 @@ mod leftovers;
 mod lifecycle;
 mod setup;
 mod tokens;
+mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +29,7 @@ use leaseward_state::token::FencingToken;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Interval, MissedTickBehavior, interval};
-use tracing::{error, info, warn};
+use tracing::{error, warn};
 
 use self::actions::Action;
 use self::held_mounts::HeldMounts;
@@ -39,11 +42,12 @@ use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Star
 use crate::Result;
 use crate::address::Addresses;
 use crate::error::Error;
+use crate::feeder::FeederLink;
 use crate::files::{Files, TokenRecord};
-use crate::limits::{FORMER_SERVER_RETENTION_MIN, NOTICES_WAITING_MAX, STOP_MARGIN, WATCHDOG_NONE, WATCHDOG_PETS};
+use crate::hook::outcome::HookOutcome;
+use crate::limits::{FORMER_SERVER_RETENTION_MIN, NOTICES_WAITING_MAX, STOP_MARGIN, SURVIVOR_SEARCH_INTERVAL};
 use crate::os::clock::BootInstant;
-use crate::os::watchdog::Watchdog;
-use crate::resources::ServerResources;
+use crate::resources::{Failure, ServerResources};
 use crate::shim::launch::Program;
 use crate::shim::launch::spares::Spares;
 use crate::shim::protocol::Request;
@@ -91,8 +95,7 @@ pub(super) enum Command {
     AllStuck(oneshot::Sender<Vec<(ServerName, FencingToken)>>),
     Status(oneshot::Sender<Vec<ServerReport>>),
     Stuck(ServerName, oneshot::Sender<Option<String>>),
-    Overdue(oneshot::Sender<Option<ServerName>>),
-    Guard(Watchdog),
+    Guard(Option<(PathBuf, Duration)>, oneshot::Sender<Result<Option<Duration>, String>>),
     StopLead(Duration),
     Act(ServerName, FencingToken, Action),
     Hold {
@@ -135,8 +138,7 @@ pub(super) struct Owner {
     pub(super) inherited: watch::Sender<Inherited>,
     pub(super) addresses: Addresses,
     pub(super) spares: Arc<Spares>,
-    /// The overdue server for which watchdog keepalives are withheld.
-    overdue: Option<ServerName>,
+    feeder: Option<FeederLink>,
     pub(super) runs: u64,
     /// How long before its deadline a shim asks its server to stop.
     stop_lead: Duration,
@@ -169,7 +171,7 @@ impl Owner {
             tokens: Tokens::new(config.run_dir.clone()),
             held: watch::Sender::default(),
             inherited: watch::Sender::default(),
-            overdue: None,
+            feeder: None,
             addresses,
             config,
             boot_id,
@@ -190,23 +192,24 @@ impl Owner {
 
     /// Runs until the last handle is dropped. The servers keep running.
     pub(super) async fn run(mut self, mut command_rx: mpsc::Receiver<Command>) {
-        let (mut watchdog, mut keepalives) = (None, ticks(WATCHDOG_NONE));
+        let (mut searches, mut searching) = (ticks(SURVIVOR_SEARCH_INTERVAL), TaskSet::new());
         let (mut scans, mut scanning) = (ticks(FORMER_SERVER_RETENTION_MIN), TaskSet::new());
         let spares = Arc::clone(&self.spares);
         self.tasks.spawn(async move { spares.refill_soon().await });
         loop {
             self.write_state_files();
             self.publish_held_mounts();
+            self.publish_holdings();
+            self.report_dead_ends();
             tokio::select! {
                 command = command_rx.recv() => match command {
-                    Some(Command::Guard(device)) => {
-                        keepalives = ticks(device.timeout() / WATCHDOG_PETS);
-                        watchdog = Some(device);
-                    }
                     Some(command) => self.handle_command(command),
                     None => break,
                 },
-                _ = keepalives.tick(), if watchdog.is_some() => self.feed(watchdog.as_mut()),
+                _ = searches.tick(), if searching.is_empty() && self.active_entries().next().is_some() => {
+                    searching.spawn_blocking(self.search_survivors());
+                }
+                Some(search) = searching.join_next() => self.record_survivors(search.unwrap_or_default()),
                 _ = scans.tick(), if scanning.is_empty() => {
                     scanning.spawn_blocking(self.scan_former());
                 }
@@ -220,38 +223,14 @@ impl Owner {
             }
         }
 
-        // Disarm the watchdog only if no server remains. Otherwise it must still reset the machine if no agent returns.
-        let armed = self.entries.values().any(|entry| !matches!(entry.state, State::Over(_)));
-        if let Some(Err(error)) = watchdog.take().filter(|_| !armed).map(Watchdog::disarm) {
-            error!(%error, "failed to disarm the watchdog; the machine will be reset");
+        if let Some(feeder) = self.feeder.take() {
+            feeder.close().await;
         }
     }
 
-    /// Returns a server that is past its deadline, but whose processes or resources may remain.
-    fn first_overdue(&self) -> Option<ServerName> {
-        let first_overdue = self.entries.iter().find(|(_, entry)| entry.is_overdue(BootInstant::now()));
-        first_overdue.map(|(server, _)| server.clone())
-    }
-
-    /// Sends a watchdog keepalive, unless a server is overdue.
-    fn feed(&mut self, watchdog: Option<&mut Watchdog>) {
-        let Some(watchdog) = watchdog else { return };
-        let overdue = self.first_overdue();
-        if self.overdue != overdue {
-            match &overdue {
-                Some(server) => error!(
-                    %server, watchdog = %watchdog.path().display(), resets_in = ?watchdog.timeout(),
-                    "the server or its resources outlived the lease deadline; stopping watchdog keepalives"
-                ),
-                None => info!("no server is past its deadline; resuming watchdog keepalives"),
-            }
-            self.overdue.clone_from(&overdue);
-        }
-        if overdue.is_none()
-            && let Err(error) = watchdog.feed()
-        {
-            error!(%error, "failed to send a watchdog keepalive; the machine will be reset");
-        }
+    /// Returns the servers of which a process or a resource may exist.
+    fn active_entries(&self) -> impl Iterator<Item = (&ServerName, &Entry)> {
+        self.entries.iter().filter(|(_, entry)| !matches!(entry.state, State::Over(_)))
     }
 
     fn handle_command(&mut self, command: Command) {
@@ -290,13 +269,10 @@ impl Owner {
                 let stuck = self.entries.iter().filter(|(_, entry)| entry.stuck().is_some());
                 let _ = reply.send(stuck.map(|(server, entry)| (server.clone(), entry.token)).collect());
             }
-            Command::Overdue(reply) => {
-                let _ = reply.send(self.first_overdue());
-            }
 
             Command::StopLead(lead) => self.stop_lead = lead,
             Command::Act(server, token, action) => self.act(&server, token, action),
-            Command::Guard(_) => unreachable!("the run loop handles Command::Guard"),
+            Command::Guard(watchdog, reply) => self.guard(watchdog, reply),
 
             Command::Stuck(server, reply) => {
                 let _ = reply.send(self.entries.get(&server).and_then(Entry::stuck));
@@ -416,7 +392,14 @@ impl Owner {
             entry.unit.as_ref().and_then(|unit| self.inherited.borrow().get(unit).copied()).unwrap_or_default();
         let resources =
             ServerResources::new(order.clone(), hook_lock, self.addresses.clone(), self.spares.program.clone());
+        self.publish_holdings();
+        let armed = self.feeder.as_ref().map(FeederLink::armed);
         self.send_later(server, run, async move {
+            if let Some(armed) = armed
+                && let Err(why) = armed.await
+            {
+                return Notice::Launched(Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) }));
+            }
             Notice::Launched(launch_in(&spares, order, &log, resources, &until, inherited).await)
         });
     }
@@ -544,6 +527,9 @@ impl Owner {
         checks.take().inspect(AbortHandle::abort);
         let (link, init, token, unit) = (link.clone(), init.clone(), entry.token, entry.unit.clone());
 
+        let is_ocf = matches!(entry.spec.options().kind, leaseward_state::server::ServerKind::Ocf(_));
+        let volume = is_ocf.then(|| crate::files::Files::new(&self.config.run_dir, server.as_str()));
+
         // `pre_stop` may need the server to respond.
         let resume =
             (entry.suspended && matches!(mode, StopMode::Graceful { .. })).then(|| self.set_suspended(server, false));
@@ -561,6 +547,12 @@ impl Owner {
                 }
                 if let Some(pre_stop) = pre_stop {
                     pre_stop.await;
+                }
+                // After a kill, the teardown runs the resource's `stop` once no other server has a mount on it.
+                if let Some(files) = volume
+                    && crate::resources::mount::neighbours::await_free_volume(&files, grace).await.is_err()
+                {
+                    return kill();
                 }
                 let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
                 // An unresponsive shim cannot pass the request on, so the server is then killed at once.
@@ -589,6 +581,7 @@ impl Owner {
         let Some(entry) = self.entries.get(server) else {
             return;
         };
+        entry.dead_end.supersede();
         self.send_event(NodeEvent { server: server.clone(), token: entry.token, attempt: entry.attempt, what });
     }
 

@@ -11,6 +11,7 @@ mod guarded;
 mod timed {
     mod actions;
     mod crash_recovery;
+    mod dead_ends;
     mod mounts;
     mod resources;
     mod restart;

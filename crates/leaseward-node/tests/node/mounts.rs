@@ -18,10 +18,10 @@ use crate::support::resources::{ScratchFs, add_hooks, hook, lines, mounted, run,
 use crate::support::{Fixture, WAIT_MAX, is_alive, is_root, open, signal, wait_for, wait_for_exit};
 
 /// A process whose working directory keeps a mount busy. Killed when dropped.
-struct MountHolder(Child);
+pub(crate) struct MountHolder(pub(crate) Child);
 
 impl MountHolder {
-    fn at(dir: &str) -> Self {
+    pub(crate) fn at(dir: &str) -> Self {
         let holder = Command::new("sleep").arg("60").current_dir(dir).stdin(Stdio::null()).spawn().unwrap();
         Self(holder)
     }

@@ -4,6 +4,7 @@
 
 pub(crate) mod node;
 pub(crate) mod resources;
+pub(crate) mod watchdog;
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};

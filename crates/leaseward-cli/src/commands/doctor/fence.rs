@@ -82,7 +82,7 @@ struct Watchdog {
     measured: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     timeout_ms: Option<u64>,
-    /// The level that it would earn beside a measured F3.
+    /// The level that it would earn beside a measured F2.
     #[serde(skip_serializing_if = "Option::is_none")]
     would_earn: Option<String>,
     fact: String,
@@ -194,7 +194,7 @@ impl Watchdog {
     fn inspect(device: Option<&Path>) -> Self {
         let unknown = |fact| Self { measured: false, timeout_ms: None, would_earn: None, fact };
         let Some(device) = device else {
-            return unknown("no watchdog configured: use --watchdog DEVICE, or --config with machine.watchdog".into());
+            return unknown("no watchdog configured: use --watchdog auto, or --config with machine.watchdog".into());
         };
         match watchdog::inspect(device) {
             Err(error) => unknown(format!("{}: {error}", device.display())),

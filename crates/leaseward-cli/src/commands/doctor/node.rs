@@ -89,7 +89,7 @@ pub(super) fn target_dir(settings: &Settings, set: &str) -> PathBuf {
 pub(super) fn fence_level(settings: &Settings) -> FenceLevel {
     let machine = &settings.machine;
     match leaseward_node::fence::level(machine.real_time) {
-        FenceLevel::F2 if machine.network_fence && machine.watchdog.is_some() => FenceLevel::F4,
+        FenceLevel::F2 if machine.watchdog.is_some() => FenceLevel::F4,
         FenceLevel::F2 if machine.network_fence => FenceLevel::F3,
         level => level,
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use leaseward_state::server::Mount;
 
 use super::disk::Disk;
-use super::{Identity, Mounted, holders, is_bind, is_from, namespaces};
+use super::{Identity, Mounted, holders, is_bind, is_from, namespaces, table};
 use crate::limits::DISK_RELEASE_TIMEOUT;
 use crate::os::clock::BootInstant;
 
@@ -23,6 +23,28 @@ pub(crate) enum Progress {
     /// The command succeeded, but the mount was not found at its path.
     Misplaced,
     Seen(Identity),
+}
+
+impl Identity {
+    pub(crate) fn source(&self) -> &str {
+        &self.source
+    }
+
+    /// Finds a mount that keeps this file system, which was mounted at `point`, and a path that leads to it. Blocks.
+    pub(crate) fn locate(&self, point: &Path) -> Option<(PathBuf, Mounted)> {
+        let visible = |table: &[Mounted]| {
+            let is_top = |entry: &Mounted| table.iter().rfind(|other| other.point == entry.point) == Some(entry);
+            let is_ours = |entry: &Mounted| entry.point == point || self.source.starts_with("/dev/");
+            table.iter().rfind(|entry| entry.has_number_of(self) && is_ours(entry) && is_top(entry)).cloned()
+        };
+        if let Some(entry) = visible(&table().ok()?) {
+            return Some((entry.point.clone(), entry));
+        }
+        namespaces::list().ok()?.into_iter().find_map(|namespace| {
+            let entry = visible(&namespace.table)?;
+            Some((Path::new(&format!("/proc/{}/root", namespace.pid)).join(entry.point.strip_prefix("/").ok()?), entry))
+        })
+    }
 }
 
 /// Proves that `mount`, which was unmounted from `points`, is mounted nowhere else. Blocks.

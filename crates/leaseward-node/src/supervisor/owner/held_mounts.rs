@@ -37,6 +37,8 @@ pub struct HeldMounts {
 fn held_mounts(entry: &Entry) -> Option<HeldMounts> {
     let State::Ending { exit_report, stuck, mounts_left_since: Some(since), .. } = &entry.state else { return None };
     let is_due = match entry.mounts_fate {
+        // No instance can use a dead file system.
+        _ if entry.dead_end.obstacle().is_some() => return None,
         MountsFate::Stale => return None,
         MountsFate::Passed if entry.stop.is_none() => false,
         MountsFate::Passed | MountsFate::Undecided => *since + HELD_MOUNTS_PATIENCE <= BootInstant::now(),

@@ -47,7 +47,7 @@ impl Owner {
             Notice::Launched(Err(failure)) => self.not_launched(server, failure),
             Notice::PostStartDone(outcome) => self.post_start_done(server, outcome),
             Notice::PreStopFailed(failure) => self.emit_stuck(server, failure),
-            Notice::TeardownDone(outcome) => self.teardown_done(server, outcome),
+            Notice::TeardownDone(outcome, obstacle) => self.teardown_done(server, outcome, obstacle),
             Notice::TeardownDue => self.start_teardown(server),
             Notice::Checked(check_result, verdict) => self.checked(server, check_result, verdict),
             Notice::MountsRestored => self.start_checks(server),
@@ -303,6 +303,7 @@ impl Owner {
         info!(%server, token = %entry.token, %exit, "server exited");
         entry.cancel_work();
         entry.certificate = Some(certificate.clone());
+        entry.dead_end.record_survivors(None, at);
 
         let cause = Files::new(&self.config.run_dir, server.as_str()).cause();
         if !entry.is_stopping()
@@ -432,8 +433,8 @@ impl Owner {
     ) {
         warn!(%server, %token, "server has not exited after SIGKILL");
         self.runs += 1;
-        // The last deadline is unknown, so the watchdog counts from now, and then from the next renewal.
-        let mut entry = Entry::new(token, spec.clone(), BootInstant::now(), attempt);
+        // The last deadline is unknown. A guess could postpone the watchdog's reset beyond the leader's wait.
+        let mut entry = Entry::new(token, spec.clone(), BootInstant(0), attempt);
         (entry.run, entry.state, entry.stop) = (self.runs, State::Dying, Some(StopMode::Force));
         let run = entry.run;
         self.entries.insert(server.clone(), entry);

@@ -24,6 +24,7 @@ use crate::hook::outcome::HookOutcome;
 use crate::limits::{SHIM_LOG_BYTES_MAX, STUCK_PAUSE, STUCK_PAUSE_MAX};
 use crate::os::clock::BootInstant;
 use crate::resources::correction::corrected;
+use crate::resources::obstacle::Obstacle;
 use crate::resources::{self, DeadlineWatch, Failure, Record, ServerResources};
 use crate::shim::launch::spares::Spares;
 use crate::shim::launch::{self, Running};
@@ -66,7 +67,14 @@ impl Owner {
         if let Some(State::Ending { is_pausing, .. }) = self.entries.get_mut(server).map(|entry| &mut entry.state) {
             *is_pausing = false;
         }
-        self.continue_teardown(server, async move { Notice::TeardownDone(resources.down().await) });
+        self.continue_teardown(server, async move {
+            let outcome = resources.down().await;
+            let obstacle = match &outcome {
+                Ok(()) => None,
+                Err(failure) => resources.obstacle(failure).await,
+            };
+            Notice::TeardownDone(outcome, obstacle)
+        });
     }
 
     /// Runs an attempt or a pause, until a correction interrupts it. The next attempt kills an interrupted hook.
@@ -96,7 +104,12 @@ impl Owner {
         }
     }
 
-    pub(super) fn teardown_done(&mut self, server: &ServerName, outcome: Result<(), Failure>) {
+    pub(super) fn teardown_done(
+        &mut self,
+        server: &ServerName,
+        outcome: Result<(), Failure>,
+        obstacle: Option<Obstacle>,
+    ) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
@@ -127,13 +140,18 @@ impl Owner {
         };
 
         let files = Files::new(&self.config.run_dir, server.as_str());
-        *mounts_left_since = mounts_left_since.or_else(|| only_mounts_left(resources::record(&files)));
+        // A volume under a mount that cannot be released passes to the next instance like that mount.
+        let volume_left =
+            || resources::mount::neighbours::Neighbours::of(&files).is_volume_held().then(BootInstant::now);
+        *mounts_left_since =
+            mounts_left_since.or_else(|| only_mounts_left(resources::record(&files))).or_else(volume_left);
         *is_pausing = true;
 
         let wait = backoff.fail();
         let has_changed = stuck.as_ref() != Some(&failure);
         *stuck = Some(failure.clone());
-        if has_changed {
+        entry.dead_end.record_teardown(obstacle);
+        if has_changed && entry.dead_end.obstacle().is_none() {
             self.emit_stuck(server, failure);
         }
         self.continue_teardown(server, async move {
