@@ -20,6 +20,7 @@ pub(crate) mod launch;
 mod leftovers;
 pub(crate) mod link;
 mod log_writer;
+pub(crate) mod neighbours;
 pub(crate) mod ocf;
 pub(crate) mod protocol;
 mod reaper;

@@ -11,7 +11,6 @@ mod expected;
 mod holders;
 mod identity;
 mod namespaces;
-pub(crate) mod neighbours;
 mod release;
 pub(crate) mod stray;
 mod writers;
@@ -29,6 +28,7 @@ use tracing::{info, warn};
 
 use crate::os::mounts::{MountId, device};
 pub(crate) use crate::os::mounts::{Mounted, parse, resolve_point, table};
+pub(crate) use crate::shim::neighbours;
 pub(crate) use expected::ExpectedMount;
 pub(crate) use holders::holders;
 pub(crate) use release::{Progress, prove_released};

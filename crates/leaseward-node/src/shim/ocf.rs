@@ -22,6 +22,7 @@ pub(crate) use self::cleanup::cleanup_command;
 use self::site::{Mark, Site, kill_marked};
 use super::context::Exec;
 use super::exec::Job;
+use super::neighbours::Neighbours;
 use super::protocol::{Order, Work};
 use super::reaper::{Event, Killed, Reaper, in_child};
 use super::{leftovers, unfenced};
@@ -186,8 +187,9 @@ fn start_and_stop(reaper: &mut Reaper<'_>, progress: &mut Progress) -> Result<Ex
         reaper.serve_until_stopped()?;
     }
 
-    // A failed start may have done part of its work.
-    let stopped = run(reaper, "stop")?;
+    // A failed start may have done part of its work. A volume under another server's mount is left to the teardown.
+    let is_in_use = reaper.server.files.is_some_and(|files| Neighbours::of(files).is_volume_in_use());
+    let stopped = if is_in_use { Some(Exit::Code(1)) } else { run(reaper, "stop")? };
     // An agent that rejects its parameters in every action has done nothing, and could never succeed in stopping.
     let is_rejected = is_permanent(started)
         && stopped.is_some_and(is_permanent)

@@ -11,14 +11,29 @@ use std::time::Duration;
 
 use leaseward_os::internal::spawn_blocking;
 use leaseward_state::server::{Mount, ServerSpec};
+use serde::Deserialize;
 
-use super::resolve_point;
+use super::protocol::{Order, Work};
 use crate::files::{self, Files};
 use crate::limits::STUCK_CHECK_INTERVAL;
 use crate::os::clock::BootInstant;
 use crate::os::fstab::is_same_disk;
-use crate::resources::{Record, SetupStage};
-use crate::shim::protocol::Work;
+use crate::os::mounts::resolve_point;
+
+/// The furthest setup step that may have taken effect. The stages are those of `resources.rs`, which writes the records.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+enum SetupStage {
+    Mounts,
+    Addresses,
+    PreStart,
+}
+
+/// What is read here of the record of a server's resources.
+#[derive(Deserialize)]
+struct Record {
+    order: Order,
+    reached: SetupStage,
+}
 
 /// A server whose resources may exist on this machine.
 struct Neighbour {
@@ -37,7 +52,7 @@ impl Neighbours {
     /// Reads the records beside those of a server. Blocks.
     pub(crate) fn of(files: &Files) -> Self {
         let read = |path: &Path| {
-            let Record { order, reached, .. } = files::read(path).ok()?;
+            let Record { order, reached } = files::read(path).ok()?;
             let Work::Server { spec, .. } = order.work else { return None };
             Some(Neighbour { name: order.server, spec: *spec, reached })
         };
