@@ -1,12 +1,13 @@
 # shellcheck shell=bash
-# Sourced by the tests that need a Debian guest. Builds its image if necessary, and provides $work and run_guest.
+# Sourced by the tests that need a Debian guest. Builds its image if necessary, and provides $work, $cache and run_guest.
+# A test that needs more packages first sets $image to a name of its own, and $packages to a list with commas.
 if [ "$(id -u)" != 0 ] || ! hash qemu-system-x86_64 mmdebstrap mke2fs 2>/dev/null; then
     echo "left out: the guest needs root, qemu-system-x86, mmdebstrap and e2fsprogs"
     exit 0
 fi
 # The host's release, so that the guest has the glibc that the binary was built with.
 suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
-cache=${LEASEWARD_VM_CACHE:-target/vm}/$suite
+cache=${LEASEWARD_VM_CACHE:-target/vm}/$suite${image:+-$image}
 work=$(mktemp -d)
 trap 'rm -rf --one-file-system "$work"' EXIT
 
@@ -14,7 +15,8 @@ build_image() {
     local root=$work/root
     mkdir -p "$cache"
     chmod 755 "$work"
-    nice mmdebstrap --quiet --variant=apt --include=systemd-sysv,udev,procps,linux-image-cloud-amd64 "$suite" "$root"
+    nice mmdebstrap --quiet --variant=apt \
+        --include="systemd-sysv,udev,procps,linux-image-cloud-amd64${packages:+,$packages}" "$suite" "$root"
     cat >"$root/etc/systemd/system/checks.service" <<'X'
 [Unit]
 After=multi-user.target

@@ -1,0 +1,72 @@
+# shellcheck shell=bash
+# The guests of tests/vm/nfs-lvm: c, m1 and m2, at 10.0.0.10 to 10.0.0.12. Their only network is a hub in the QEMU of c.
+: "${work:?}" "${cache:?}"
+declare -A qemu=() numbers=([c]=0 [m1]=1 [m2]=2)
+trap '{ kill -KILL "${qemu[@]}"; wait; } 2>/dev/null || true; rm -rf --one-file-system "$work"' EXIT
+needless=({serial-getty@ttyS0,getty-static,e2scrub_reap,systemd-{logind,journal-flush}}.service timers.target)
+truncate -s 256M "$work/shared"
+
+boot() {
+    local guest socket devices
+    for guest; do
+        mkfifo "$work/$guest"{,-monitor}.{in,out}
+        devices=(-device "virtio-net-pci,netdev=lan,mac=52:54:00:00:00:1${numbers[$guest]}")
+        socket=addr.type=unix,addr.path=$work/lan
+        if [ "$guest" = c ]; then
+            devices+=(-netdev "hubport,id=lan,hubid=0")
+            for peer in m1 m2; do
+                devices+=(-netdev "stream,id=$peer,server=on,$socket-$peer" -netdev "hubport,id=to-$peer,hubid=0,netdev=$peer")
+            done
+        else
+            until [ -S "$work/lan-$guest" ]; do kill -0 "${qemu[c]}"; sleep 0.1; done
+            devices+=(-netdev "stream,id=lan,server=off,$socket-$guest"
+                -drive "file=$work/shared,format=raw,if=none,id=shared,file.locking=off,cache=unsafe"
+                -device "virtio-blk-pci,drive=shared,serial=shared,addr=0x10")
+        fi
+        # With random addresses, QEMU would translate the C library again for every process.
+        qemu-system-x86_64 -accel tcg -m 768 -smp 1 -nodefaults -display none -serial "file:$work/$guest.console" \
+            -monitor "pipe:$work/$guest-monitor" \
+            -kernel "$cache/kernel" -initrd "$cache/initrd" \
+            -append "root=/dev/vda rootflags=noinit_itable rw console=ttyS0 quiet net.ifnames=0 systemd.wants=checks.service \
+                ${needless[*]/#/systemd.mask=} systemd.default_timeout_start_sec=600 mitigations=off norandmaps acpi=off \
+                systemd.hostname=$guest address=10.0.0.1${numbers[$guest]}" \
+            -drive "file=$cache/disk,format=raw,if=virtio,snapshot=on" -drive "file=$work/files,format=raw,if=virtio,readonly=on" \
+            -drive "file=$work/binary,format=raw,if=virtio,readonly=on" \
+            -chardev "pipe,id=shell,path=$work/$guest" -device virtio-serial -device virtserialport,chardev=shell,name=shell \
+            "${devices[@]}" </dev/null &
+        qemu[$guest]=$!
+    done
+    for guest; do response "$guest"; done
+}
+
+# The guest stops between two instructions, and later boots from its disks. What was only in its memory is lost.
+cut_power() {
+    echo stop >"$work/$1-monitor.in"
+    powerless=$1
+}
+restore_power() {
+    printf '%s\n' system_reset cont >"$work/$powerless-monitor.in"
+    local guest=$powerless
+    powerless=
+    response "$guest"
+}
+
+is_on() { [ "$1" != "${powerless:-}" ] && kill -0 "${qemu[$1]}" 2>/dev/null; }
+
+# on GUEST SCRIPT: runs the script in the guest's /root, and passes on its output and exit code.
+on() {
+    { base64 -w0 <<<"$2" && echo; } 1<>"$work/$1.in"
+    response "$1"
+}
+
+response() {
+    local line until=$((SECONDS + 1200))
+    while is_on "$1" && ((SECONDS < until)); do
+        IFS= read -r -t 5 line || continue
+        [[ $line != 'exit code '* ]] || return "${line#exit code }"
+        echo "$line"
+    done <>"$work/$1.out"
+    echo "$1 does not respond" >&2
+    tail -20 "$work/$1.console" >&2
+    return 1
+}
