@@ -289,7 +289,7 @@ pub(crate) const WATCHDOG_RECHECK: Duration = Duration::from_millis(100);
 pub(crate) const FEEDER_POLL: Duration = Duration::from_millis(500);
 
 /// Timeout for the feeder's response, which may include loading a kernel module.
-pub(crate) const FEEDER_WAIT: Duration = Duration::from_secs(10);
+pub(crate) const FEEDER_WAIT: Duration = Duration::from_secs(30);
 
 /// How long a server may be past its deadline before keepalives stop. This leaves time to kill it and release its
 /// mounts and addresses.
