@@ -115,6 +115,11 @@ async fn reader_that_ignores_the_end_of_its_input_gets_the_signal() {
 }
 
 #[tokio::test]
+async fn daemon_that_keeps_a_pipe_open_does_not_hold_up_the_stop() {
+    check(&["trap : TERM; { setsid -f sleep 600; sleep 0.2; exec sh worker w; } | cat"], ONCE).await;
+}
+
+#[tokio::test]
 async fn wrapper_that_forwards_the_signal_is_not_doubled() {
     let scripts = [
         "trap 'kill $!' TERM; sh worker w & wait $!; wait $!",

@@ -12,12 +12,12 @@ use crate::limits::BACKGROUND_TIMEOUT;
 use crate::os::clock::BootInstant;
 use crate::os::family::Descendant;
 
-/// The readers whose signal must still wait.
+/// The readers, by their ID.
 pub(super) struct Readers(BTreeMap<Pid, Reader>);
 
 struct Reader {
     input: PathBuf,
-    /// When the wait ends. It is set once no writer is left.
+    /// When the wait ends. It is set while no writer is left.
     until: Option<BootInstant>,
 }
 
@@ -37,18 +37,19 @@ impl Readers {
         Self(readers)
     }
 
-    /// Ends the waits that are over. Returns when the next one will be, if that is known.
-    pub(super) fn advance(&mut self, processes: &[Descendant], now: BootInstant) -> Option<BootInstant> {
-        self.0.retain(|_, reader| reader.until.is_none_or(|until| until > now));
-        let outputs = if self.0.is_empty() { Vec::new() } else { outputs(processes) };
-        for reader in self.0.values_mut().filter(|reader| !outputs.contains(&reader.input)) {
-            reader.until.get_or_insert(now + BACKGROUND_TIMEOUT);
+    /// Notes which readers still have a writer among `stopping`. Returns when the next wait ends, if that is known.
+    pub(super) fn advance(&mut self, stopping: &[Descendant], now: BootInstant) -> Option<BootInstant> {
+        let outputs = if self.0.is_empty() { Vec::new() } else { outputs(stopping) };
+        for reader in self.0.values_mut() {
+            let has_writer = outputs.contains(&reader.input);
+            reader.until = (!has_writer).then(|| reader.until.unwrap_or(now + BACKGROUND_TIMEOUT));
         }
-        self.0.values().filter_map(|reader| reader.until).min()
+        self.0.values().filter_map(|reader| reader.until).filter(|until| *until > now).min()
     }
 
-    pub(super) fn contains(&self, process: &Descendant) -> bool {
-        self.0.contains_key(&process.pid)
+    /// Returns whether the process is a reader whose signal must still wait.
+    pub(super) fn is_waiting(&self, process: &Descendant) -> bool {
+        self.0.get(&process.pid).is_some_and(|reader| reader.until.is_none_or(|until| until > BootInstant::now()))
     }
 }
 

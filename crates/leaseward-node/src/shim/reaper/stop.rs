@@ -110,6 +110,14 @@ impl Stop {
             return self.scans.fail();
         }
 
+        // A newcomer or a detached daemon waits for the main process, which may wait for the reader. So neither counts.
+        let is_stopping = |process: &&Descendant| {
+            self.original.get(&process.pid).is_some_and(|was_child| !(*was_child && has_main) || self.is_main(process))
+        };
+        let stopping: Vec<_> = processes.iter().filter(is_stopping).copied().collect();
+        let now = BootInstant::now();
+        let next_reader = self.readers.advance(&stopping, now);
+
         // A shell that sleeps where it slept before the signal has postponed its trap.
         for (shell, before, command) in std::mem::take(&mut self.shells) {
             match Wait::of(shell.listed) {
@@ -119,11 +127,7 @@ impl Stop {
             }
         }
 
-        let now = BootInstant::now();
-        let next_reader = self.readers.advance(processes, now);
-        // A reader may be waiting for a process that started during the stop.
-        if !processes.iter().any(|process| self.original.contains_key(&process.pid) && !self.readers.contains(process))
-        {
+        if !processes.iter().any(|process| self.original.contains_key(&process.pid)) {
             self.newcomers_at.get_or_insert(now + BACKGROUND_TIMEOUT);
         }
         for process in processes {
@@ -148,7 +152,7 @@ impl Stop {
     /// Returns whether the process must go on reading. Near the end, one that would handle the signal gets its chance.
     fn must_read(&self, process: &Descendant) -> bool {
         let is_last_chance = || self.all_at <= BootInstant::now() && signals::handles(process.listed, self.signal);
-        self.readers.contains(process) && !self.is_main(process) && !is_last_chance()
+        self.readers.is_waiting(process) && !self.is_main(process) && !is_last_chance()
     }
 
     /// Signals a process, unless it has had its signal, has exited, or must go on reading.
