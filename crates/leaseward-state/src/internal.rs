@@ -29,7 +29,8 @@ pub use crate::machine::fence::query::{Return, awaited_return, fence_run, fence_
 pub use crate::machine::host::HostConflict;
 pub use crate::machine::poll::{MachinePoll, MachineView, NodeHealth, NodeHealthPoll, SetOrder, VersionOrder};
 pub use crate::machine::query::{host_conflicts, unconfirmed_claim};
-pub use crate::machine::reset::{Reset, ResetObstacle, ResetStep};
+pub use crate::machine::reset::query::ResetObstacle;
+pub use crate::machine::reset::{Reset, ResetStep};
 pub use crate::named_polls::NamedPoll;
 pub use crate::plain_errors::{plain_tls_error, plain_type_error};
 pub use crate::policy::history::{HistoryLimits, KeyHistory, SetKeyHistory};

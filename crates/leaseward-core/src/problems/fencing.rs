@@ -51,7 +51,7 @@ pub(super) fn outage(state: &State, name: &ServerName, server: &Server) -> Optio
 
     if let Some(stuck) = stuck.filter(|stuck| stuck.needs_reset && is_connected(stuck.machine)) {
         let (machine, why) = (stuck.machine, stuck.why);
-        let remedy = match state.reset_obstacle(server) {
+        let remedy = match state.reset_obstacle(name) {
             None => format!("unless that ends, the leader drains {machine} and has it switched off or rebooted"),
             Some(obstacle) => format!(
                 "repair the storage, or reboot {machine} with `reboot -f`; the leader does not, because {obstacle}"

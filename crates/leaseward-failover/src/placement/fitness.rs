@@ -11,8 +11,10 @@ use leaseward_state::network::Severity;
 use leaseward_state::server::{Placement, Server};
 use leaseward_state::{MachineName, ServerName, State};
 
-use super::standby::PENDING;
 use super::{Load, Member, Unfit, able, awaits_set, candidates, failures_on};
+
+/// Stands for an awaited first result, because the released enum cannot grow. Like a start slot, it comes soon.
+pub(super) const PENDING: Unfit = Unfit::Busy(0);
 
 /// Why nothing starts on a machine that has come back during its fence hook.
 pub(crate) const FENCE_RUN: &str = "waiting for the end of the fence hook that ran against it";

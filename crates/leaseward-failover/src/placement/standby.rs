@@ -8,13 +8,10 @@ use leaseward_state::network::Severity;
 use leaseward_state::server::Placement;
 use leaseward_state::{MachineName, State};
 
-use super::fitness::{Rejection, Request};
+use super::fitness::{PENDING, Rejection, Request};
 use super::{
     Choice, Load, Member, Unfit, members, missing_device, missing_sets, preference, preferred, will_receive_set,
 };
-
-/// Stands for an awaited first result, because the released enum cannot grow. Like a start slot, it comes soon.
-pub(super) const PENDING: Unfit = Unfit::Busy(0);
 
 /// Returns why a server should not start yet, if a first result decides where it starts.
 pub(crate) fn awaited<'a>(state: &'a State, (name, server): Member<'a>, choice: &'a Choice) -> Option<String> {

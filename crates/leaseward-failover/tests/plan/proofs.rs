@@ -190,8 +190,7 @@ fn no_reset_for_a_busy_mount_without_means_or_during_a_pause() {
 
     let mut bare = running(None, |_| {});
     report_stuck(&mut bare, ServerStatus::DEAD_STORAGE_STEP);
-    let record = bare.state.server(&server("db")).expect("it exists");
-    assert_eq!(bare.state.reset_obstacle(record), Some(ResetObstacle::NoMeans));
+    assert_eq!(bare.state.reset_obstacle(&server("db")), Some(ResetObstacle::NoMeans));
     assert!(!reset(&mut bare, ResetStep::HandOver));
 
     let mut paused = running(Some(1_000), |_| {});

@@ -57,7 +57,7 @@ fn every_obstacle_on_the_only_standby_is_reported() {
                 world.edit("app", |spec, _| {
                     relate(spec, &[], Some("db"));
                     spec.candidates = machines(&["m1"]);
-                })
+                });
             },
             "for app in its group: not one of the server's candidates",
         ),
@@ -66,7 +66,7 @@ fn every_obstacle_on_the_only_standby_is_reported() {
                 world.edit("app", |spec, _| {
                     relate(spec, &[], Some("db"));
                     spec.migrates = false;
-                })
+                });
             },
             "app in its group has auto_migrate = false",
         ),

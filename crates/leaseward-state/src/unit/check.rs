@@ -1,7 +1,7 @@
 //! Checks the unit and the disks of a new spec against the cluster.
 
-use super::disks::{are_apart, canonical, is_global};
 use super::query::unit_of;
+use super::query::users::{forbidden_device, may_share_machine};
 use super::spec::check_unit;
 use crate::feature::PROOFS;
 use crate::name::ServerName;
@@ -66,22 +66,4 @@ fn check_disks(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<()
         }
     }
     Ok(())
-}
-
-/// Returns a device of the first spec that is certain to be a disk of the second too, on some machine.
-pub(super) fn forbidden_device(
-    state: &State,
-    ours: (&ServerName, &ServerSpec),
-    theirs: (&ServerName, &ServerSpec),
-) -> Option<String> {
-    let device = ours.1.shared_device(theirs.1)?;
-    let may_meet = may_share_machine(state, ours.1, theirs.1) && !are_apart(ours, theirs);
-    (may_meet || is_global(&canonical(&device))).then_some(device)
-}
-
-/// Returns whether one machine could be a candidate of both specs.
-pub(super) fn may_share_machine(state: &State, spec: &ServerSpec, other: &ServerSpec) -> bool {
-    let (ours, theirs) = (state.listed_machines(spec), state.listed_machines(other));
-    let share_a_name = ours.is_empty() || theirs.is_empty() || ours.iter().any(|machine| theirs.contains(machine));
-    share_a_name && spec.labels.iter().all(|(key, value)| other.labels.get(key).is_none_or(|theirs| theirs == value))
 }

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::UnitStatuses;
 use super::mounts::{MountStatuses, is_exclusive_disk};
-use super::query::mounts::{is_compared, may_mount_at_boot, must_check_disks, status};
+use super::query::mounts::{is_compared, may_mount_at_boot, must_check_disks};
+use super::query::status;
 use super::query::timeouts::inherited_timeouts;
 use super::query::{guarded_units, unit_servers};
 use crate::audit::Principal;

@@ -13,6 +13,7 @@ use self::checks::overdue_device;
 use self::mounts::{StrayMount, awaited_report, mount_obstacle};
 use self::users::{DiskConflict, rival};
 use super::UnitStatus;
+use super::mounts::MountStatus;
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;
 use crate::server::held_mounts::query::held_on;
@@ -22,6 +23,11 @@ use crate::state::State;
 /// The least grace period of a unit. After the deadline a process has to be scheduled to kill it, and if that one is
 /// dead, systemd has to run two commands.
 pub const UNIT_GRACE_MS: u64 = 500;
+
+/// Returns a machine's latest report on a device.
+pub(super) fn status<'a>(state: &'a State, machine: &MachineName, device: &str) -> Option<&'a MountStatus> {
+    state.units.machine_mounts.get(machine)?.statuses.get(device)
+}
 
 /// Why a machine cannot take a server now, because of its unit or its disks.
 #[derive(Debug, Clone, PartialEq, Eq)]

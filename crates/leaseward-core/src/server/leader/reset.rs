@@ -107,7 +107,7 @@ async fn take_step(replica: &Replica, state: &State, machine: &MachineName, step
         match step {
             ResetStep::HandOver => warn!(%machine, "a server is stuck on the machine; draining it for a reset"),
             ResetStep::Fence => {
-                warn!(%machine, "ended the machine's session, so that a fence hook or watchdog resets it")
+                warn!(%machine, "ended the machine's session, so that a fence hook or watchdog resets it");
             }
             ResetStep::End => info!(%machine, "the machine no longer needs a reset"),
         }

@@ -16,7 +16,7 @@ use crate::state::State;
 use crate::unit::mounts::{DiskCheck, DiskClaim};
 use crate::unit::query::agent_candidates;
 use crate::unit::query::checks::{silent_machines, unchecked_device};
-use crate::unit::query::mounts::status;
+use crate::unit::query::status;
 
 impl DocRow for DiskClaim {
     const TABLE: &str = "disk_claims";

@@ -7,9 +7,8 @@
 //! - A check waits for no machine that is lost, suspected or too old, and only for a limited time for any other.
 //! - A machine that does not answer does not get the server.
 
-use super::agent_candidates;
-use super::mounts::status;
 use super::users::devices;
+use super::{agent_candidates, status};
 use crate::feature::PROOFS;
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;

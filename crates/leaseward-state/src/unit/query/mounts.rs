@@ -12,7 +12,7 @@
 use std::fmt;
 
 use super::users::is_mounted_by_rival;
-use super::{UnitObstacle, agent_candidates};
+use super::{UnitObstacle, agent_candidates, status};
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;
 use crate::server::Server;
@@ -83,10 +83,6 @@ impl fmt::Display for StrayMount<'_> {
 
 fn conflict(first: Option<&DiskIdentity>, second: Option<&DiskIdentity>) -> Option<bool> {
     first?.conflicts_with(second?)
-}
-
-pub(in crate::unit) fn status<'a>(state: &'a State, machine: &MachineName, device: &str) -> Option<&'a MountStatus> {
-    state.units.machine_mounts.get(machine)?.statuses.get(device)
 }
 
 fn is_connected(state: &State, machine: &MachineName) -> bool {

@@ -9,8 +9,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::agent_candidates;
-use super::mounts::status;
+use super::{agent_candidates, status};
 use crate::command::Assign;
 use crate::feature::PROOFS;
 use crate::name::{MachineName, ServerName};
@@ -19,7 +18,6 @@ use crate::rules::SafetyRule;
 use crate::server::ServerSpec;
 use crate::server::held_mounts::query::{held_on, instance_machine, mounted_dependent};
 use crate::state::State;
-use crate::unit::check::{forbidden_device, may_share_machine};
 use crate::unit::disks::{are_apart, canonical, is_global};
 use crate::unit::mounts::DiskIdentity;
 
@@ -47,6 +45,24 @@ impl fmt::Display for DiskConflict<'_> {
         }
         machine.map_or(Ok(()), |machine| write!(f, ", which has it on {machine}"))
     }
+}
+
+/// Returns a device of the first spec that is certain to be a disk of the second too, on some machine.
+pub(in crate::unit) fn forbidden_device(
+    state: &State,
+    ours: (&ServerName, &ServerSpec),
+    theirs: (&ServerName, &ServerSpec),
+) -> Option<String> {
+    let device = ours.1.shared_device(theirs.1)?;
+    let may_meet = may_share_machine(state, ours.1, theirs.1) && !are_apart(ours, theirs);
+    (may_meet || is_global(&canonical(&device))).then_some(device)
+}
+
+/// Returns whether one machine could be a candidate of both specs.
+pub(in crate::unit) fn may_share_machine(state: &State, spec: &ServerSpec, other: &ServerSpec) -> bool {
+    let (ours, theirs) = (state.listed_machines(spec), state.listed_machines(other));
+    let share_a_name = ours.is_empty() || theirs.is_empty() || ours.iter().any(|machine| theirs.contains(machine));
+    share_a_name && spec.labels.iter().all(|(key, value)| other.labels.get(key).is_none_or(|theirs| theirs == value))
 }
 
 /// Returns the exclusive devices in a server's spec.
