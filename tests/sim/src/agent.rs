@@ -187,7 +187,7 @@ impl Agent {
             machine: self.machine.clone(),
             incarnation: Incarnation { boot_id: self.supervisor.boot_id(), instance: self.checker.next_instance(id) },
             profile: MachineProfile { fence, watchdog_ms, ..MachineProfile::default() },
-            swept: all_dead && saved.is_some(),
+            swept: all_dead && (saved.is_some() || boot > 1),
             ttl_ms: self.config.ttl.as_millis() as u64,
         };
         let is_site = self.config.workloads.contains(&Workload::Liveness);

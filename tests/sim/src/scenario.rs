@@ -3,6 +3,7 @@
 mod aimed;
 mod capabilities;
 mod churn;
+mod disk_users;
 mod disks;
 mod divergence;
 mod elections;
@@ -12,6 +13,7 @@ mod inputs;
 mod keys;
 mod liveness;
 mod notifications;
+mod proofs;
 mod recovery;
 mod replicas;
 mod servers;

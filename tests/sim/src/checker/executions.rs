@@ -1,7 +1,7 @@
 //! Models executing servers: shims, kernel timers, addresses and file systems.
 //!
 //! An address responds until it is removed or its kernel lifetime expires, whichever processes are alive. A file system
-//! stays mounted until it is unmounted or the machine is reset. Only its timer kills a stuck instance.
+//! or an OCF resource stays attached until it is released or the machine is reset. Only its timer kills a stuck instance.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub struct Shim {
     pub deadline: Option<Duration>,
     /// The kernel's delay after the deadline.
     pub kill_delay: Duration,
-    /// Whether it has a file system of its own.
+    /// Whether it has a file system or a resource of its own.
     pub mounts: bool,
     /// The rule of the kernel's that is switched off.
     pub broken: Option<Mutant>,
@@ -90,7 +90,7 @@ impl Shim {
         let resources = [
             ("executes", self.is_alive(now)),
             ("has its address", self.is_in_time(now) || self.broken == Some(Mutant::Address)),
-            ("has its file system mounted", self.mounts),
+            ("has its disk or resource attached", self.mounts),
         ];
         resources.into_iter().filter(move |(_, is_held)| is_active && *is_held).map(|(resource, _)| resource)
     }
@@ -221,7 +221,9 @@ impl Checker {
     pub fn tear_down(&self, number: u64) -> bool {
         let mut inner = self.lock();
         let Some(shim) = inner.shims.get(&number) else { return true };
-        if shim.mounts && (inner.stuck.contains(&shim.host.id()) || inner.site.busy.contains(&shim.host.id())) {
+        let (host, site) = (shim.host.id(), &inner.site);
+        let is_held = inner.stuck.contains(&host) || site.busy.contains(&host);
+        if shim.mounts && (is_held || site.dead_storage == Some((host, shim.boot))) {
             return false;
         }
         inner.shims.remove(&number);

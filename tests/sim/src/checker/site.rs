@@ -31,12 +31,16 @@ pub(crate) struct Status {
 
 #[derive(Default)]
 pub(crate) struct Site {
-    /// The servers that mount a shared disk.
+    /// The servers that attach a shared disk or a resource, which stays until it is released.
     pub(crate) disk_servers: BTreeSet<ServerName>,
     /// The hosts that cannot reach the disks.
     pub(crate) without_disks: BTreeSet<usize>,
     /// The hosts on which another program keeps every mount busy.
     pub(crate) busy: BTreeSet<usize>,
+    /// The host that cannot release anything, and the boot for which that lasts.
+    pub(crate) dead_storage: Option<(usize, u64)>,
+    /// The host on which an operator repairs every disk.
+    pub(crate) repairing: Option<usize>,
     /// The hosts whose power switch does not respond.
     pub(crate) broken_switches: BTreeSet<usize>,
     /// How long a fence hook takes.
@@ -74,6 +78,7 @@ impl Checker {
         let is_back = self.site(|site| {
             let since = site.known_since.get(&hook.target);
             site.repaired.is_superset(&[hook.node, hook.target].into())
+                && site.dead_storage.is_none_or(|(host, _)| host != hook.target)
                 && since.is_some_and(|since| since + RETURN_KNOWN_AFTER <= now)
         });
         if is_back {

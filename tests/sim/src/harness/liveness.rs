@@ -144,19 +144,21 @@ impl Harness {
     }
 
     fn remedy(&self, state: &State, name: &ServerName, server: &Server) -> Option<Remedy> {
-        let own_remedy = |server: &Server| match &server.placement {
+        let own_remedy = |name: &ServerName, server: &Server| match &server.placement {
             Placement::Failed { why } if why.starts_with("poison") => Some(Remedy::Start),
-            Placement::Expired(lost) if lost.fence.is_none() && server.spec.hooks.contains_key(&HookStep::Fence) => {
-                let host = host_of(&lost.machine);
-                let is_hopeless =
-                    self.checker.site(|it| it.broken_switches.contains(&host) && !it.repaired.contains(&host));
+            Placement::Expired(lost) if lost.fence.is_none() => {
+                let (host, has_hook) = (host_of(&lost.machine), server.spec.hooks.contains_key(&HookStep::Fence));
+                let is_hopeless = self.checker.site(|it| {
+                    let has_switch = has_hook && !it.broken_switches.contains(&host);
+                    it.disk_servers.contains(name) && !has_switch && !it.repaired.contains(&host)
+                });
                 is_hopeless.then_some(Remedy::ConfirmDead)
             }
             _ => None,
         };
         let waits = state.prerequisites(name).iter().any(|(other, _)| !self.runs(other))
-            || state.group(name).iter().any(|(_, member)| own_remedy(member) == Some(Remedy::ConfirmDead));
-        own_remedy(server)
+            || state.group(name).iter().any(|(other, member)| own_remedy(other, member) == Some(Remedy::ConfirmDead));
+        own_remedy(name, server)
             .or(waits.then_some(Remedy::OfAnother))
             .or_else(|| (!self.is_placeable(state, name)).then_some(Remedy::ProvideMachine))
     }

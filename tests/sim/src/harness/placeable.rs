@@ -21,7 +21,9 @@ impl Harness {
         let now = self.world.now;
         let (repaired, without_disks) = self.checker.site(|site| (site.repaired.clone(), site.without_disks.clone()));
         let own = group(state, name);
-        let needs_disk = |members: &[(_, &Server)]| members.iter().any(|(_, it)| !it.spec.mounts.is_empty());
+        let needs_disk = |members: &[(&ServerName, &Server)]| {
+            self.checker.site(|site| members.iter().any(|(member, _)| site.disk_servers.contains(*member)))
+        };
         let eligible = |members: &[(_, &Server)], machine: &MachineName| {
             repaired.contains(&host_of(machine))
                 && members.iter().all(|(_, it)| it.spec.candidates.is_empty() || it.spec.candidates.contains(machine))

@@ -3,6 +3,7 @@
 //! `liveness` draws the servers and the faults at random. Each other scenario stages one way to leave a server down.
 
 use leaseward::ServerName;
+use leaseward_http::internal::ServerFile;
 use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
 use leaseward_state::internal::{SafetyRule, ServerExtension, StandbyCheck};
@@ -72,13 +73,26 @@ pub(super) struct Definition {
     /// It mounts a shared disk, and fails over only after a proof of death or its fence hook.
     has_disk: bool,
     has_preference: bool,
+    /// The rest of its spec, as a user writes it. It attaches a disk or a resource, and `has_disk` is ignored.
+    written: Option<String>,
+}
+
+impl Definition {
+    pub(super) fn attaching(self, written: String) -> Self {
+        Self { written: Some(written), has_disk: false, ..self }
+    }
+
+    /// Makes it a dependent in the group of another server.
+    pub(super) fn on_top_of(self, other: usize) -> Self {
+        Self { with: Some(other), after: Some(other), ..self }
+    }
 }
 
 pub(super) fn on(candidates: &[usize], weight: u32) -> Definition {
     Definition { candidates: candidates.to_vec(), weight, ..Definition::default() }
 }
 
-fn with_disk(candidates: &[usize]) -> Definition {
+pub(super) fn with_disk(candidates: &[usize]) -> Definition {
     Definition { has_disk: true, ..on(candidates, 1) }
 }
 
@@ -94,13 +108,17 @@ pub(super) fn define(harness: &mut Harness, definitions: Vec<Definition>) {
         let (own, with, after) = (server(number), it.with.map(server), it.after.map(server));
         harness.world.log(&format!("{own} is {it:?}"));
         harness.checker.relate(&own, with.as_ref(), after.as_ref());
-        let mut spec = ServerSpec::new(["true"]).with_options(|it| (it.with, it.after) = (with, Vec::from_iter(after)));
+        let read = |text: &String| ServerFile::from_toml(text).and_then(|file| file.to_spec()).expect("a valid spec");
+        let spec = it.written.as_ref().map_or_else(|| ServerSpec::new(["true"]), read);
+        let mut spec = spec.with_options(|it| (it.with, it.after) = (with, Vec::from_iter(after)));
         spec.candidates = it.candidates.iter().map(|machine| name(&format!("m{machine}"))).collect();
         (spec.weight, spec.apart_from) = (it.weight, Vec::from_iter(it.apart_from.map(server)));
         if it.has_disk {
             let (device, at) = (format!("/dev/{own}"), format!("/{own}"));
             spec.mounts.push(Mount { device, at, fs_type: "ext4".into(), options: Vec::new() });
             spec.hooks.insert(HookStep::Fence, Hook { command: vec!["/fence".into()], timeout_ms: HOOK_TIMEOUT_MS });
+        }
+        if it.has_disk || it.written.is_some() {
             harness.checker.site(|site| site.disk_servers.insert(own.clone()));
         }
 
@@ -120,11 +138,11 @@ fn one_in(harness: &mut Harness, chances: u64) -> bool {
     harness.world.draw(1, chances) == 1
 }
 
-fn pick(harness: &mut Harness, count: usize) -> usize {
+pub(super) fn pick(harness: &mut Harness, count: usize) -> usize {
     harness.world.draw(0, count as u64 - 1) as usize
 }
 
-fn random_definitions(harness: &mut Harness) -> Vec<Definition> {
+pub(super) fn random_definitions(harness: &mut Harness) -> Vec<Definition> {
     let mut definitions: Vec<Definition> = Vec::new();
     for number in 0..SERVERS {
         let mut earlier = |chances| (number > 0 && one_in(harness, chances)).then(|| pick(harness, number));
@@ -142,7 +160,7 @@ fn random_definitions(harness: &mut Harness) -> Vec<Definition> {
             with,
             after,
             has_disk: one_in(harness, 3),
-            has_preference: false,
+            ..Definition::default()
         });
     }
     definitions
@@ -150,6 +168,10 @@ fn random_definitions(harness: &mut Harness) -> Vec<Definition> {
 
 fn random(harness: &mut Harness) {
     let definitions = random_definitions(harness);
+    run_random_faults(harness, definitions);
+}
+
+pub(super) fn run_random_faults(harness: &mut Harness, definitions: Vec<Definition>) {
     define(harness, definitions);
 
     // First the faults that also test safety, while other programs use some mounts.
@@ -229,8 +251,16 @@ pub(super) fn cold_boot(harness: &mut Harness, hosts: &[usize]) {
     }
 }
 
-fn runs_on(harness: &Harness, number: usize) -> Option<usize> {
+pub(super) fn runs_on(harness: &Harness, number: usize) -> Option<usize> {
     Some(harness.checker.host_of(harness.world.now, server(number).as_str())? - VOTERS)
+}
+
+pub(super) fn until_status_has(harness: &mut Harness, kind: &str, text: &str) {
+    harness.until(&format!("status has {kind} with `{text}`"), STAGED_BOUND, |harness| {
+        harness
+            .status()
+            .is_some_and(|status| status.problems.iter().any(|it| it.kind == kind && it.text.contains(text)))
+    });
 }
 
 /// All hosts lose their power and boot together, while the sessions of their last boots are still open.
@@ -288,7 +318,7 @@ fn late_disk(harness: &mut Harness) {
 
 /// Another program uses the mount of a group, which an operator moves. Then its machine is cut off for a while.
 fn busy_mount(harness: &mut Harness) {
-    define(harness, vec![on(&[3, 0], 1), Definition { with: Some(0), after: Some(0), ..with_disk(&[]) }]);
+    define(harness, vec![on(&[3, 0], 1), with_disk(&[]).on_top_of(0)]);
     harness.checker.site(|site| (site.busy, site.broken_switches) = ([MEMBER].into(), [MEMBER].into()));
     harness.move_server("m0");
     harness.until("the group stops", 5 * SECOND, |harness| runs_on(harness, 1).is_none());

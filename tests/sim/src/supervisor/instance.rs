@@ -8,7 +8,7 @@ use leaseward_node::internal::HeldMounts;
 use leaseward_node::supervisor::Phase;
 use leaseward_node::{Error, NodeEvent, NodeEventKind, StartOrder};
 use leaseward_raft::runtime::random::between;
-use leaseward_state::server::{Certificate, Exit, HookStep};
+use leaseward_state::server::{Certificate, Exit, HookStep, ServerStatus};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Entry, MountsFate, POLL, Shared, Supervisor};
@@ -142,7 +142,15 @@ impl Supervisor {
             if self.entry(server, number)?.stuck_since.is_none() {
                 self.0.checker.count("copies that stay");
                 self.update(server, number, |entry| entry.stuck_since = Some(Instant::now()));
-                self.emit(server, NodeEventKind::Stuck { step: HookStep::Unmount, why: "busy".into() });
+                let host = &self.0.host;
+                if self.0.checker.site(|site| site.dead_storage == Some((host.id(), host.boots()))) {
+                    // No later instance may use a dead file system.
+                    self.update(server, number, |entry| entry.mounts = MountsFate::Stale);
+                    let step = ServerStatus::DEAD_STORAGE_STEP;
+                    self.emit(server, NodeEventKind::NeedsReset { step, why: "I/O error".into() });
+                } else {
+                    self.emit(server, NodeEventKind::Stuck { step: HookStep::Unmount, why: "busy".into() });
+                }
             }
             self.publish_held_mounts();
             sleep(POLL).await;

@@ -54,7 +54,9 @@ pub(crate) async fn check_units(
             checker.record_stray(fetched);
         }
 
-        let scan = |device: &str, order| found(device, order, &machine, checker.has_stray_mount(host.id()));
+        let (is_mounted, is_repaired) =
+            (checker.has_stray_mount(host.id()), checker.site(|site| site.repairing == Some(host.id())));
+        let scan = |device: &str, order| found(device, order, &machine, is_mounted, is_repaired);
         let statuses: MountStatuses = orders.devices.iter().map(|(name, it)| (name.clone(), scan(name, it))).collect();
         if statuses != orders.recorded_mounts {
             let report = ReportMounts { machine: machine.clone(), session, statuses };
@@ -68,13 +70,14 @@ pub(crate) async fn check_units(
 }
 
 /// Every machine has every disk. Devices whose paths end alike are one disk.
-fn found(device: &str, order: &MountOrder, machine: &MachineName, is_mounted: bool) -> MountStatus {
+fn found(device: &str, order: &MountOrder, machine: &MachineName, is_mounted: bool, is_repaired: bool) -> MountStatus {
     let mut status = MountStatus::default();
     let mount = || FoundMount { place: "at /mnt".into(), command: "umount /mnt".into(), is_adoptable: false };
     status.mount = (is_mounted && !order.is_leased).then(mount);
+    status.writer = is_repaired.then(|| "process 7 (e2fsck)".into());
     status.checked = order.check;
     let uuid = device.rsplit('/').next().unwrap_or_default();
     let identity = || DiskIdentity { uuid: uuid.into(), host: machine.to_string(), ..DiskIdentity::default() };
-    status.identity = (order.needs_identity || status.mount.is_some()).then(identity);
+    status.identity = (order.needs_identity || status.needs_comparison()).then(identity);
     status
 }
