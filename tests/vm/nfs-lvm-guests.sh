@@ -4,6 +4,8 @@
 declare -A qemu=() numbers=([c]=0 [m1]=1 [m2]=2)
 trap '{ kill -KILL "${qemu[@]}"; wait; } 2>/dev/null || true; rm -rf --one-file-system "$work"' EXIT
 needless=({serial-getty@ttyS0,getty-static,e2scrub_reap,systemd-{logind,journal-flush}}.service timers.target)
+# With random addresses, QEMU translates the C library again for every process. A busy host miscalibrates the TSC.
+emulated=(norandmaps mitigations=off pci=noacpi clocksource=hpet)
 truncate -s 256M "$work/shared"
 
 boot() {
@@ -23,12 +25,11 @@ boot() {
                 -drive "file=$work/shared,format=raw,if=none,id=shared,file.locking=off,cache=unsafe"
                 -device "virtio-blk-pci,drive=shared,serial=shared,addr=0x10")
         fi
-        # With random addresses, QEMU would translate the C library again for every process.
         qemu-system-x86_64 -accel tcg -m 768 -smp 1 -nodefaults -display none -serial "file:$work/$guest.console" \
             -monitor "pipe:$work/$guest-monitor" \
             -kernel "$cache/kernel" -initrd "$cache/initrd" \
             -append "root=/dev/vda rootflags=noinit_itable rw console=ttyS0 quiet net.ifnames=0 systemd.wants=checks.service \
-                ${needless[*]/#/systemd.mask=} systemd.default_timeout_start_sec=600 mitigations=off norandmaps acpi=off \
+                ${needless[*]/#/systemd.mask=} systemd.default_timeout_start_sec=600 ${emulated[*]} \
                 systemd.hostname=$guest address=10.0.0.1${numbers[$guest]}" \
             -drive "file=$cache/disk,format=raw,if=virtio,snapshot=on" -drive "file=$work/files,format=raw,if=virtio,readonly=on" \
             -drive "file=$work/binary,format=raw,if=virtio,readonly=on" \
@@ -36,19 +37,19 @@ boot() {
             "${devices[@]}" </dev/null &
         qemu[$guest]=$!
     done
-    for guest; do response "$guest"; done
+    for guest; do response "$guest" booted; done
 }
 
 # The guest stops between two instructions, and later boots from its disks. What was only in its memory is lost.
 cut_power() {
-    echo stop >"$work/$1-monitor.in"
+    printf '%s\n' 'set_link lan off' stop >"$work/$1-monitor.in"
     powerless=$1
 }
 restore_power() {
-    printf '%s\n' system_reset cont >"$work/$powerless-monitor.in"
+    printf '%s\n' system_reset 'set_link lan on' cont >"$work/$powerless-monitor.in"
     local guest=$powerless
     powerless=
-    response "$guest"
+    response "$guest" booted
 }
 
 is_on() { [ "$1" != "${powerless:-}" ] && kill -0 "${qemu[$1]}" 2>/dev/null; }
@@ -59,14 +60,18 @@ on() {
     response "$1"
 }
 
+# response GUEST [booted]: waits for the end of a script, or for the end of a boot.
 response() {
     local line until=$((SECONDS + 1200))
     while is_on "$1" && ((SECONDS < until)); do
         IFS= read -r -t 5 line || continue
-        [[ $line != 'exit code '* ]] || return "${line#exit code }"
-        echo "$line"
+        case $line in
+            'exit code '*) return "${line#exit code }" ;;
+            booted) if [ "${2:-}" = booted ]; then return 0; else break; fi ;;
+            *) echo "$line" ;;
+        esac
     done <>"$work/$1.out"
-    echo "$1 does not respond" >&2
+    echo "$1 does not respond, or was reset" >&2
     tail -20 "$work/$1.console" >&2
     return 1
 }
