@@ -317,6 +317,7 @@ impl Agent {
             let context = AgentContext { config, client, supervisor, keeper, fence: self.profile.fence };
             let stop_tasks = stop_requested.child_token();
             let _tasks = capabilities::start_agents(&context, &self.tasks, &stop_tasks);
+            let profile_sent = CancellationToken::new();
             let session_loop = SessionLoop {
                 config,
                 client,
@@ -329,11 +330,12 @@ impl Agent {
                 synced,
                 set_reports: &mut set_reports,
                 keeper,
+                profile_sent: profile_sent.clone(),
             };
 
             let (ended, is_ours) = tokio::select! {
                 ended = session_loop.run(&adopted, stop) => (ended, true),
-                () = session.until_foreign(config, client, &self.file, &self.host) => (Ended::SessionOver, false),
+                () = session.until_foreign(config, client, &self.file, &self.host, profile_sent) => (Ended::SessionOver, false),
             };
             stop_tasks.cancel();
             self.requests.leave_loop();
@@ -474,7 +476,14 @@ struct Session {
 impl Session {
     /// Sends the cluster the machine's host ID, and the new profile and TTL of a resumed session. Returns only if the
     /// session turns out to be another machine's, which is possible if the record has no machine name.
-    async fn until_foreign(&self, config: &AgentConfig, client: &Client, file: &SessionFile, host: &str) {
+    async fn until_foreign(
+        &self,
+        config: &AgentConfig,
+        client: &Client,
+        file: &SessionFile,
+        host: &str,
+        profile_sent: CancellationToken,
+    ) {
         let (keeper, machine) = (&self.keeper, &config.machine);
         if self.resumed.is_some() {
             let open = Command::OpenMachine(self.open.clone());
@@ -487,6 +496,7 @@ impl Session {
                 None => {}
             }
         }
+        profile_sent.cancel();
 
         let change_ttl = async {
             if let Some(saved) = &self.resumed {

@@ -79,7 +79,7 @@ pub enum FenceLevel {
     F2,
     /// F2 and a network fence.
     F3,
-    /// F3 and a hardware watchdog.
+    /// F2 and a watchdog.
     F4,
     /// F4 and a storage reservation or a power hook.
     F5,

@@ -72,16 +72,31 @@ pub(crate) struct SessionLoop<'a> {
     /// The latest report of each config set. It outlives the session.
     pub(crate) set_reports: &'a mut BTreeMap<SetName, Report>,
     pub(crate) keeper: &'a Keeper,
+    /// Cancelled once the cluster has this agent's profile.
+    pub(crate) profile_sent: CancellationToken,
 }
 
 impl SessionLoop<'_> {
     pub(crate) async fn run(self, adopted: &[Adopted], stop: &CancellationToken) -> Ended {
-        let Self { config, client, supervisor, requests, kills, events, reports, wanted, synced, set_reports, keeper } =
-            self;
+        let Self {
+            config,
+            client,
+            supervisor,
+            requests,
+            kills,
+            events,
+            reports,
+            wanted,
+            synced,
+            set_reports,
+            keeper,
+            profile_sent,
+        } = self;
         let (machine, kills) = (&config.machine, kills.clone());
         let readiness = config.readiness.is_probed().then(|| Arc::clone(&config.readiness));
         let context = LoopContext { machine, client, keeper, supervisor, events, reports, kills, readiness };
         let mut servers = ServerLoop::new(context, adopted);
+        servers.profile_sent = Some(profile_sent);
 
         // The machine may have been removed while it was away.
         for report in set_reports.values() {

@@ -14,6 +14,7 @@ use leaseward_state::{Command, FencingToken, MachineName, ServerName};
 use leaseward_sync::member::Report;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
+use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::grants::{self, extend_deadlines, retire};
@@ -67,6 +68,9 @@ pub struct ServerLoop<'a, S> {
     steps: TaskSet<Option<Input>>,
     /// The tasks that probe the addresses of the servers for which this machine has prepared.
     address_watches: BTreeMap<ServerName, TaskSet<()>>,
+    /// No server starts until this is cancelled. In a resumed session, the leader counts on the previous agent's fence
+    /// level until it has the new profile, and this agent may have no watchdog.
+    pub(super) profile_sent: Option<CancellationToken>,
     _helpers: TaskSet<()>,
 }
 
@@ -110,6 +114,7 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
             client_scans,
             steps: TaskSet::new(),
             address_watches: BTreeMap::new(),
+            profile_sent: None,
             _helpers: helpers,
         }
     }
@@ -182,8 +187,10 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
     fn facts(&mut self) -> Facts {
         let LoopContext { supervisor, kills, readiness, .. } = &self.context;
         let orders = self.reconciler.view().orders.iter();
+        let mut grants = grants::read(*supervisor, &self.status.borrow_and_update());
+        grants.is_in_doubt |= self.profile_sent.as_ref().is_some_and(|sent| !sent.is_cancelled());
         Facts {
-            grants: grants::read(*supervisor, &self.status.borrow_and_update()),
+            grants,
             held_mounts: supervisor.held_mounts().borrow().iter().map(|(name, it)| (name.clone(), it.token)).collect(),
             kills: orders
                 .filter_map(|order| kills.overriding(order).map(|kill| (order.server.clone(), kill)))

@@ -32,7 +32,7 @@ pub struct VipFile {
     /// Send tickle ACKs, so that clients notice the move at once. Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) tickle: Option<bool>,
-    /// `nft` drops the address's packets when the lease expires. Implied by `requires_fence` of F3 or above.
+    /// `nft` drops the address's packets when the lease expires. Implied by `requires_fence` of F3, and by a higher one where nftables is installed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) fence: Option<String>,
     /// Wait until no other host answers for the address. Turn it off with proxy ARP. Default: `true`.

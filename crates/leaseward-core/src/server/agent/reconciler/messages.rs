@@ -22,7 +22,8 @@ pub(crate) struct Grants {
     pub(crate) left: Duration,
     /// When the kernel must kill the servers, unless another renewal succeeds.
     pub(crate) deadline: BootInstant,
-    /// Whether the session is valid only because a step of the wall clock is still deferred.
+    /// Whether no server may start yet: the session is valid only because a step of the wall clock is still deferred, or
+    /// the cluster lacks this agent's profile.
     pub(crate) is_in_doubt: bool,
 }
 
