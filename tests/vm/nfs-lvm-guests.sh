@@ -8,20 +8,21 @@ needless=({serial-getty@ttyS0,getty-static,e2scrub_reap,systemd-{logind,journal-
 emulated=(norandmaps mitigations=off pci=noacpi clocksource=hpet)
 truncate -s 256M "$work/shared"
 
+# cable ID FROM TO: one end of a link. With a stream socket, a slow guest would hold up the others.
+cable() { echo "dgram,id=$1,local.type=unix,local.path=$work/$2.lan,remote.type=unix,remote.path=$work/$3.lan"; }
+
 boot() {
-    local guest socket devices
+    local guest peer devices
     for guest; do
         mkfifo "$work/$guest"{,-monitor}.{in,out}
         devices=(-device "virtio-net-pci,netdev=lan,mac=52:54:00:00:00:1${numbers[$guest]}")
-        socket=addr.type=unix,addr.path=$work/lan
         if [ "$guest" = c ]; then
             devices+=(-netdev "hubport,id=lan,hubid=0")
             for peer in m1 m2; do
-                devices+=(-netdev "stream,id=$peer,server=on,$socket-$peer" -netdev "hubport,id=to-$peer,hubid=0,netdev=$peer")
+                devices+=(-netdev "$(cable "$peer" "hub-$peer" "$peer")" -netdev "hubport,id=to-$peer,hubid=0,netdev=$peer")
             done
         else
-            until [ -S "$work/lan-$guest" ]; do kill -0 "${qemu[c]}"; sleep 0.1; done
-            devices+=(-netdev "stream,id=lan,server=off,$socket-$guest"
+            devices+=(-netdev "$(cable lan "$guest" "hub-$guest")"
                 -drive "file=$work/shared,format=raw,if=none,id=shared,file.locking=off,cache=unsafe"
                 -device "virtio-blk-pci,drive=shared,serial=shared,addr=0x10")
         fi
@@ -46,10 +47,11 @@ cut_power() {
     powerless=$1
 }
 restore_power() {
-    printf '%s\n' system_reset 'set_link lan on' cont >"$work/$powerless-monitor.in"
+    printf '%s\n' system_reset cont >"$work/$powerless-monitor.in"
     local guest=$powerless
     powerless=
     response "$guest" booted
+    echo 'set_link lan on' >"$work/$guest-monitor.in"
 }
 
 is_on() { [ "$1" != "${powerless:-}" ] && kill -0 "${qemu[$1]}" 2>/dev/null; }
