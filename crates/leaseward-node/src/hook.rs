@@ -385,7 +385,8 @@ mod tests {
         for step in HookStep::ALL {
             let side = |start, stop| if step.is_stop_side() { stop } else { start };
             for (code, start, stop) in rows {
-                assert_eq!(HookOutcome::from_exit(step, code), side(start, stop), "{step:?} {code}");
+                let expected = if (step, code) == (HookStep::Fence, 4) { Transient } else { side(start, stop) };
+                assert_eq!(HookOutcome::from_exit(step, code), expected, "{step:?} {code}");
             }
             assert_eq!(HookOutcome::cut_short(step), side(Transient, NeedsFence), "{step:?}");
         }

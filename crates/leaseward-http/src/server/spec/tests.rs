@@ -159,7 +159,7 @@ fn invalid_resources_are_refused_with_the_key() {
         ("vips = [{ ip = \"224.0.0.1\" }]", "cannot be a floating address"),
         ("vips = [{ ip = \"10.0.0.51\", fence = \"iptables\" }]", "nft"),
         ("grace = \"1s\"\nmounts = [{ device = \"/dev/x\", at = \"/srv/../etc\", type = \"ext4\" }]", "`mounts.at`"),
-        ("mounts = [{ device = \"/dev/x\", at = \"/srv\", type = \"ext4\" }]", "`mounts` requires `grace`"),
+        ("mounts = [{ device = \"nas:/x\", at = \"/srv\", type = \"nfs4\" }]", "`mounts` requires `grace`"),
         ("hooks.pre_strat.command = [\"/bin/true\"]", "did you mean `pre_start`?"),
         ("hooks.pre_start.command = [\"true\"]", "absolute path"),
         ("hooks.fence = { command = [\"true\"], success_codes = [0] }", "absolute path"),
@@ -174,8 +174,10 @@ fn invalid_resources_are_refused_with_the_key() {
         let problem = ServerFile::from_toml(&format!("command = [\"a\"]\n{text}")).expect_err(text);
         assert!(problem.detail.contains(reason), "{text}: {}", problem.detail);
     }
-    let with_watchdog = "command = [\"a\"]\nrequires_fence = \"F4\"\nmounts = [{ device = \"/dev/x\", at = \"/srv\", type = \"ext4\" }]";
+    let with_watchdog = "command = [\"a\"]\nrequires_fence = \"F4\"\nmounts = [{ device = \"nas:/x\", at = \"/srv\", type = \"nfs4\" }]";
     assert!(ServerFile::from_toml(with_watchdog).is_ok(), "the watchdog resets the machine");
+    let disk = "command = ['a']\nmounts = [{ device = '/dev/x', at = '/srv', type = 'ext4' }]";
+    assert!(ServerFile::from_toml(disk).is_ok(), "a disk waits for a proof, so it needs no `grace`");
 }
 
 #[test]
