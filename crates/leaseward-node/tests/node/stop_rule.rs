@@ -13,9 +13,10 @@ use leaseward_test_support::wait::until;
 
 use crate::support::{Fixture, WAIT_MAX};
 
-/// Logs each signal, takes a moment to finish, and starts a cleanup program that a signal would end.
-const WORKER: &str = r#"trap 'echo $1 signalled >>log; sleep 0.2 && echo $1 done >>log; is_done=1' TERM
-: >$1.up; until [ "$is_done" ]; do sleep 600 & wait; done; kill $!"#;
+/// Logs each signal, takes a moment to finish, and starts a cleanup program that a signal would end. The trap ends the
+/// `sleep`, because the signal may come before the `wait`.
+const WORKER: &str = r#"trap 'echo $1 signalled >>log; sleep 0.2 && echo $1 done >>log; is_done=1; kill $! 2>/dev/null' TERM
+sleep 600 & : >$1.up; until [ "$is_done" ]; do wait; done; exit 0"#;
 
 /// Stops its workers one after the other.
 const MASTER: &str = "sh worker a & a=$!; until [ -e a.up ]; do sleep 0.01; done; sh worker w & w=$!
