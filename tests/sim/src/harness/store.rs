@@ -85,7 +85,8 @@ impl Harness {
         }
     }
 
-    /// Does what only an operator can: ends halts, starts failed servers, and accepts a loss of data.
+    /// Does what only an operator can: ends halts, starts failed servers, resumes those that a restore has paused,
+    /// and accepts a loss of data.
     pub(crate) fn repair_store(&mut self, state: &State) {
         let role = name(SERVICE);
         let (Some(service), Some(round)) = (state.service(&role), state.replication(&role)) else { return };
@@ -93,6 +94,8 @@ impl Harness {
         let halted = matches!(rollout(state), Some(InstanceRollout::Halted(_))).then(|| name(STORE));
         let down = failed.map(|(server, _)| server.clone()).chain(halted);
         let mut commands: Vec<_> = down.map(|server| Command::SetWanted { server, wanted: Wanted::Running }).collect();
+        let paused = state.servers().filter(|(_, it)| it.paused.is_some());
+        commands.extend(paused.map(|(server, _)| Command::Pause { server: server.clone(), pause: None }));
 
         let rank = |host: &usize| (self.checker.position(*host), !self.checker.is_diverged(*host));
         let best = self.agents().max_by_key(rank).unwrap_or_default();

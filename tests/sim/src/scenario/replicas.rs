@@ -275,7 +275,11 @@ fn stray_unit(harness: &mut Harness) {
     harness.until_counted(&["stray units"]);
     harness.operate(Command::Restart { server: name(UNIT_SERVER) });
     until_placed(harness, [Some(m0), Some(m1), Some(m1)]);
+
+    // The disk of `s1` waits for a proof.
     harness.crash(m1, true);
+    until_placed(harness, [Some(m0), None, Some(m2)]);
+    harness.operate(Command::ConfirmDead { machine: name("m1"), by: "operator".into() });
     until_placed(harness, [Some(m0), Some(m2), Some(m2)]);
 }
 
