@@ -63,7 +63,7 @@ jobs:
           - tolerated tolerated-postgres load restart soak
           - upgrade upgrade-chaos install etcd-clients fuzz guides
           - systemd ansible units rpm nfs kernel
-          - units-trixie
+          - units-trixie nfs-lvm
           - kubernetes rabbitmq
     container:
       image: rust:1-bookworm

@@ -19,7 +19,7 @@ case "$0 $*" in
 esac
 "#;
 
-const FAKED: [&str; 14] = [
+const FAKED: [&str; 15] = [
     "apt-get",
     "cargo",
     "cargo-deny",
@@ -32,6 +32,7 @@ const FAKED: [&str; 14] = [
     "tests/install",
     "tests/units/run",
     "tests/vm/nfs",
+    "tests/vm/nfs-lvm",
     "tests/vm/run",
     "tests/vm/systemd",
 ];
@@ -75,6 +76,8 @@ fn only_a_step_that_ran_in_full_passes() {
         "INCOMPLETE upgrade",
         "left out: it needs the binary of 6acb461",
         "INCOMPLETE nfs",
+        "left out: the guest needs root",
+        "INCOMPLETE nfs-lvm",
         "left out: the guest needs root",
     ];
     assert_eq!(summary, expected);
