@@ -300,6 +300,12 @@ async fn file_system_is_mounted_on_one_host_at_a_time() {
     hosts.lead(2).await;
     let mounts = watch_mounts(&hosts, &at, [1, 0]);
     hosts.cut_off(1);
+
+    // The grace period does not move a disk. The agent's report does, once the host is back.
+    let waits = async |hosts: &Hosts| hosts.cluster().is_some_and(|it| it.to_string().contains("machine confirm-dead"));
+    hosts.until("the server waits for a proof", waits).await;
+    hosts.must(&["machine", "cordon", HOSTS[1], "-m", "keeps the server off the host that returns"]);
+    hosts.plug_in(1);
     let moved_back = async |hosts: &Hosts| {
         let server = hosts.get("/v1/servers/files")?;
         (server["phase"] == "running" && server["machine"] == HOSTS[0]).then_some(())
@@ -307,7 +313,6 @@ async fn file_system_is_mounted_on_one_host_at_a_time() {
     hosts.until_some("it runs elsewhere", moved_back).await;
     mounts.one_at_a_time();
     assert_eq!(instances_on(&hosts, 0).len(), 3);
-    hosts.plug_in(1);
     hosts.until_connected(3).await;
 
     // A shell in the directory keeps the disk on its host, so the server returns there. A restart needs no unmount.
