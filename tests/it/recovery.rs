@@ -93,8 +93,8 @@ async fn survivor_of_a_lost_majority_gives_a_backup_and_a_new_generation() {
 async fn a_restore_pauses_a_server_that_only_its_hook_can_fence() {
     let mut lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
     let hooks = serde_json::json!({ "fence": { "command": ["/bin/true"] } });
-    for (name, level) in [("hooked", "F0"), ("timed", "F1")] {
-        let spec = serde_json::json!({ "command": ["true"], "requires_fence": level, "hooks": hooks });
+    for (name, hooks) in [("hooked", hooks), ("timed", serde_json::json!({}))] {
+        let spec = serde_json::json!({ "command": ["true"], "hooks": hooks });
         lab.works(&["api", "PUT", &format!("/v1/servers/{name}"), &spec.to_string()]);
     }
     let [backup, data] = ["backup.lwb", "n1"].map(|name| lab.dir().join(name).display().to_string());
