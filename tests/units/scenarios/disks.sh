@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # A shared disk is never mounted twice: not by systemd for a unit, and not beside a mount that was made by hand.
 
-disk_spec=('candidates = ["m1", "m2", "m3"]' 'grace = "1s"' 'mounts = [{ device = "/dev/mapper/db", at = "/srv/db", type = "ext4" }]')
+disk_spec=('candidates = ["m1", "m2", "m3"]' 'mounts = [{ device = "/dev/mapper/db", at = "/srv/db", type = "ext4" }]')
 
 has_disk() { grep -q ' /srv/db ' "/proc/${init[$1]:?}/mountinfo"; }
 is_stray() { mentions "mounted without the lease on $1" lw status; }
@@ -66,7 +66,7 @@ scenario_stray_mounts() {
     on_all 'truncate -s 16M /own.img && mkfs.ext4 -q /own.img'
     for host in m1 m2 m3; do own_disk $host /dev/mapper/own; done
     on_all 'mkdir /srv/own && mount /dev/mapper/own /srv/own'
-    apply own 'command = ["sleep", "infinity"]' "${disk_spec[@]:0:2}" 'mounts = [{ device = "/dev/mapper/own", at = "/srv/own", type = "ext4" }]'
+    apply own 'command = ["sleep", "infinity"]' "${disk_spec[0]}" 'mounts = [{ device = "/dev/mapper/own", at = "/srv/own", type = "ext4" }]'
     runs_on own m1
     lw server move own --to m2 --yes >log 2>&1
     not is_stray 'm.'

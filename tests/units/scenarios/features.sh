@@ -107,7 +107,7 @@ scenario_postgresql() {
     on m1 'mkfs.ext4 -q /dev/mapper/db && mount /dev/mapper/db /mnt && cp -a /var/lib/postgresql/. /mnt && umount /mnt'
     on_all 'rm -r /var/lib/postgresql/* && systemctl enable postgresql'
     observe "$unit"
-    apply db "unit = \"$unit.service\"" 'candidates = ["m1", "m2", "m3"]' 'grace = "1s"' \
+    apply db "unit = \"$unit.service\"" 'candidates = ["m1", "m2", "m3"]' \
         'mounts = [{ device = "/dev/mapper/db", at = "/var/lib/postgresql", type = "ext4" }]' \
         'check = { type = "tcp", address = "127.0.0.1:5432" }'
     eventually runs db "$unit" m1
@@ -122,6 +122,7 @@ scenario_postgresql() {
     ok "it moves with the disk"
 
     cut_power m2
+    eventually lw machine confirm-dead m2 --confirm m2 >log 2>&1
     eventually runs db "$unit" m1
     eventually prints '^42$' on m1 "cd / && $query 'table kept'"
     power_on m2
