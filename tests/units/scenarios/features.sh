@@ -126,7 +126,7 @@ scenario_postgresql() {
     eventually runs db "$unit" m1
     eventually prints '^42$' on m1 "cd / && $query 'table kept'"
     power_on m2
-    eventually whole
+    eventually mentions 'machines 3 connected' lw status
     runs db "$unit" m1 >log
     ok "it keeps its data through a power loss, and the wrapper does not start it at boot"
 }
