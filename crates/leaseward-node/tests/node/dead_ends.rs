@@ -33,7 +33,7 @@ impl Disk {
         }
         let image = fixture.path().join("image").display().to_string();
         fs::File::create(&image).unwrap().set_len(if fs_type == "xfs" { 320 << 20 } else { 8 << 20 }).unwrap();
-        let made = system_command(&format!("mkfs.{fs_type}")).args(["-q", &image]).status();
+        let made = system_command(format!("mkfs.{fs_type}")).args(["-q", &image]).status();
         if !made.is_ok_and(|status| status.success()) {
             left_out!("mkfs.{fs_type} is not installed");
             return None;
@@ -238,7 +238,7 @@ async fn failing_ocf_stop_needs_a_reset_only_for_an_active_resource_that_is_no_s
         let stopping = stop(&supervisor);
         match next(&mut events).await.1 {
             event if is_reset => {
-                assert_matches!(event, NodeEventKind::NeedsReset { step: ServerStatus::KILL_STEP, .. })
+                assert_matches!(event, NodeEventKind::NeedsReset { step: ServerStatus::KILL_STEP, .. });
             }
             event => assert_matches!(event, NodeEventKind::Stuck { .. }, "{kind}"),
         }

@@ -2,11 +2,11 @@
 
 use std::fs::File;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use leaseward_node::internal::MountScanner;
 use leaseward_state::Revision;
 use leaseward_state::internal::{MountOrder, MountStatus};
+use leaseward_test_support::wait::block_until;
 
 use super::mounts::{Loop, needs_root};
 use crate::support::Fixture;
@@ -95,11 +95,8 @@ fn e2fsck_is_found_on_a_block_device_without_a_start() {
     fsck.args(["-fy", "-l", "/dev/stdin", &disk.0]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut fsck = fsck.spawn().expect("it starts");
     let order = MountOrder { check: Some(Revision(7)), ..MountOrder::default() };
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while scan(&disk.0, &order).writer != Some(format!("process {} (e2fsck)", fsck.id())) {
-        assert!(Instant::now() < deadline, "the repair is not found");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let repair = Some(format!("process {} (e2fsck)", fsck.id()));
+    block_until("the repair is found", || scan(&disk.0, &order).writer == repair);
 
     drop(fsck.stdin.take());
     assert!(fsck.wait().expect("it ends").code().is_some_and(|code| code <= 1), "the search has disturbed it");
