@@ -256,3 +256,8 @@ pub(crate) const EARLY_PROBES: u32 = 30;
 /// connected machine reset if its storage is dead.
 #[doc(hidden)]
 pub const PROOFS: u32 = 31;
+
+/// From this level on, every cluster has the defaults that keep secrets private, count each attempt of a job, and keep
+/// what a recovery needs.
+#[doc(hidden)]
+pub const SAFE_DEFAULTS: u32 = 31;

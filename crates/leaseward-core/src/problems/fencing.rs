@@ -93,7 +93,7 @@ fn risks(state: &State, name: &ServerName, server: &Server) -> Vec<Problem> {
             "the failover of server {name} now waits for its fence hook, which no `grace` overtakes and for which exit \
              code 4 is no success; test the hook, and add `machine.watchdog` as a second proof"
         );
-        kinds::FENCE_HOOK_AWAITED.of("server", name, text)
+        kinds::DEFAULT_CHANGES.of("server", name, text)
     });
     failure.into_iter().chain(notice).collect()
 }

@@ -128,7 +128,7 @@ kinds! {
     CA_ROTATING = "ca_rotating", Info, degrades: false, after: 0;
     BACKUPS_OFF = "backups_off", Info, degrades: false, after: 0;
     LOW_VOTERS_MIN = "low_voters_min", Info, degrades: false, after: 0;
-    FENCE_HOOK_AWAITED = "fence_hook_awaited", Info, degrades: false, after: 0;
+    DEFAULT_CHANGES = "default_changes", Info, degrades: false, after: 0;
     RELOAD_UNREACHABLE = "reload_unreachable", Info, degrades: false, after: 0;
     UNIT_TIMEOUT = "unit_timeout", Info, degrades: false, after: 0;
     MACHINE_TAKEN_OVER = "machine_taken_over", Info, degrades: false, after: 0;
