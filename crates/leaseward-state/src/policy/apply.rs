@@ -5,7 +5,7 @@ use super::query::key_history;
 use super::{ClusterPolicy, Pause, Policy, VOTERS_MIN_DEFAULT};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::{REPLICAS, SAFE_DEFAULTS};
+use crate::feature::{REPLICAS, SAFE_AT_CREATION};
 use crate::lease::apply::restore_wait::follow_restore_wait;
 use crate::limits::{CANDIDATES_MAX, VOTER_SILENCE_MS_MIN, VOTERS_MAX};
 use crate::machine::apply::{all_orders_changed, set_cordon};
@@ -44,7 +44,7 @@ impl State {
         &self.policy.current
     }
 
-    /// Returns whether the cluster was created at [`crate::feature::SAFE_DEFAULTS`] or above.
+    /// Returns whether the cluster was created at [`crate::feature::SAFE_AT_CREATION`] or above.
     #[must_use]
     pub fn has_safe_defaults(&self) -> bool {
         !self.policy.initial_level.is_empty()
@@ -148,7 +148,7 @@ pub(crate) fn raise_feature_level(state: &mut State, to: u32, events: &mut Vec<E
         return Err(Refusal::Outdated(format!("the feature level is already {}", state.feature_level())));
     }
     // The first entry of a cluster sets its level.
-    if state.revision() == Revision(1) && to >= SAFE_DEFAULTS {
+    if state.revision() == Revision(1) && to >= SAFE_AT_CREATION {
         state.policy.initial_level.insert((), to);
         state.policy.current.edit().voters_min = VOTERS_MIN_DEFAULT;
     }

@@ -4,7 +4,7 @@
 //! on the peer port. Any of these roles can make an agent run a command. Other users read, and hold leases that
 //! no agent needs.
 
-use leaseward_state::feature::SAFE_DEFAULTS;
+use leaseward_state::feature::SAFE_AT_CREATION;
 use leaseward_state::{Command, Revision, State};
 
 use crate::net::origin::Origin;
@@ -39,7 +39,7 @@ impl PeerServer {
             let published = self.view.published();
             let state = &published.borrow().state;
             // Before its first entry a node cannot know the age of its cluster.
-            let may_be_new = state.revision() == Revision(0) && self.node.settings().feature_level >= SAFE_DEFAULTS;
+            let may_be_new = state.revision() == Revision(0) && self.node.settings().feature_level >= SAFE_AT_CREATION;
             !may_be_new && !state.has_safe_defaults()
         };
         self.node.settings().transport == Transport::PlainAnywhere
