@@ -99,8 +99,8 @@ pub const LOSSES_KEPT_MAX: usize = 16;
 /// that is two kilobytes in an entry that is written at most every few seconds.
 pub const CLIENTS_KEPT_MAX: usize = 32;
 
-/// Replies kept for late retries; the newest are kept. This covers the two minutes of [`REPLY_KEPT_MS`] at 1,000
-/// writes a second, and under three seconds at 50,000.
+/// Replies of each lifetime that are kept for late retries; the newest are kept. This covers the two minutes of
+/// [`REPLY_KEPT_MS`] at 1,000 writes a second, and under three seconds at 50,000.
 pub const REPLIES_KEPT_MAX: usize = 131_072;
 
 /// How long the reply to a client's retry is kept, in milliseconds of cluster time: longer than any deadline.

@@ -87,12 +87,17 @@ impl<T: Clone> Queue<T> {
 
     /// Returns the items after those for which `is_before` holds, by binary search. Those must come first.
     pub(crate) fn after(&self, is_before: impl Fn(&T) -> bool) -> impl Iterator<Item = &T> {
+        self.positions_after(is_before).map(|position| self.at(position))
+    }
+
+    /// As [`Self::after`], but returns the items' positions.
+    pub(crate) fn positions_after(&self, is_before: impl Fn(&T) -> bool) -> Range<u64> {
         let Range { start: mut low, end: mut high } = self.positions;
         while low < high {
             let middle = low.midpoint(high);
             (low, high) = if is_before(self.at(middle)) { (middle + 1, high) } else { (low, middle) };
         }
-        (low..self.positions.end).map(|position| self.at(position))
+        low..self.positions.end
     }
 
     pub(crate) fn push_back(&mut self, item: T) {

@@ -2,13 +2,16 @@
 //!
 //! Invariant: within a queue, neither the revisions nor the expiry times decrease. So the oldest reply, and the next to
 //! expire, are each at the front of a queue. Replies have one of two lifetimes, so there are at most two queues.
+//!
+//! Invariant: which replies are evicted depends only on their revisions and expiry times, and not on their queues,
+//! which differ after a reload.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::State;
 use crate::command::Reply;
-use crate::feature::{EVICT_OLDEST_REPLIES, SHORT_REFUSAL_RETENTION};
+use crate::feature::{EVICT_OLDEST_REPLIES, SAFE_DEFAULTS, SHORT_REFUSAL_RETENTION};
 use crate::limits::{KEYED_REPLY_KEPT_MS, REPLIES_KEPT_MAX, REPLY_KEPT_MS};
 use crate::queue::keyed::KeyedQueue;
 use crate::record::stored::{Keys, Stored};
@@ -45,7 +48,14 @@ impl Replies {
     /// Removes the expired replies, and makes room for one more. Adds their keys to `removed`.
     pub(super) fn prune(&mut self, now: ClusterMillis, feature_level: u32, removed: &mut Vec<RecordKey>) {
         self.expire(now, removed);
-        self.evict(REPLIES_KEPT_MAX - 1, feature_level >= EVICT_OLDEST_REPLIES, removed);
+        if feature_level >= SAFE_DEFAULTS {
+            self.evict_by_lifetime(REPLIES_KEPT_MAX - 1, ClusterMillis(now.0.saturating_add(REPLY_KEPT_MS)), removed);
+        } else {
+            for _ in REPLIES_KEPT_MAX - 1..self.len() {
+                self.evict_one(feature_level >= EVICT_OLDEST_REPLIES, removed);
+            }
+        }
+        self.queues.retain(|queue| queue.front().is_some());
     }
 
     fn expire(&mut self, now: ClusterMillis, removed: &mut Vec<RecordKey>) {
@@ -57,16 +67,35 @@ impl Replies {
         }
     }
 
-    /// Removes the oldest replies, or else those that expire first, until at most `capacity` remain.
-    fn evict(&mut self, capacity: usize, is_by_age: bool, removed: &mut Vec<RecordKey>) {
-        for _ in capacity..self.len() {
-            let fronts = self.queues.iter().enumerate().filter_map(|(index, queue)| Some((index, queue.front()?)));
-            let first = fronts.min_by_key(|(_, (_, reply))| ((!is_by_age).then_some(reply.until), reply.revision));
-            let Some((index, (key, _))) = first else { break };
+    /// Leaves at most `capacity` replies that expire by `soon`, and as many that last longer. So the library's own
+    /// traffic cannot evict the replies of `Idempotency-Key`, and those evict no reply that is newer than their oldest.
+    fn evict_by_lifetime(&mut self, capacity: usize, soon: ClusterMillis, removed: &mut Vec<RecordKey>) {
+        while self.len() > capacity {
+            let lasting = self.count_lasting(soon);
+            if lasting > capacity {
+                self.evict_one(true, removed);
+            } else if self.len() - lasting > capacity {
+                self.evict_one(false, removed);
+            } else {
+                break;
+            }
+        }
+    }
+
+    fn count_lasting(&self, soon: ClusterMillis) -> usize {
+        // Under a heavy load, this check spares the search in the long queue.
+        let queues = self.queues.iter().filter(|queue| queue.back().is_some_and(|(_, last)| last.until > soon));
+        queues.map(|queue| queue.positions_after(|(_, reply)| reply.until <= soon).count()).sum()
+    }
+
+    /// Removes the oldest reply, or else the one that expires first.
+    fn evict_one(&mut self, is_by_age: bool, removed: &mut Vec<RecordKey>) {
+        let fronts = self.queues.iter().enumerate().filter_map(|(index, queue)| Some((index, queue.front()?)));
+        let first = fronts.min_by_key(|(_, (_, reply))| ((!is_by_age).then_some(reply.until), reply.revision));
+        if let Some((index, (key, _))) = first {
             removed.push(RecordKey::Answer(*key));
             self.queues[index].pop_front();
         }
-        self.queues.retain(|queue| queue.front().is_some());
     }
 
     fn finish_loading(&mut self) {
@@ -141,7 +170,7 @@ mod tests {
     use super::*;
     use crate::token::Revision;
 
-    const KEPT: usize = 8;
+    const KEPT: usize = 4;
 
     proptest! {
         #![proptest_config(crate::seeded::config())]
@@ -157,9 +186,16 @@ mod tests {
                 now.0 += passed;
                 let (before, mut removed) = (keys(&model), Vec::new());
                 model.retain(|(_, reply)| reply.until > now);
-                model.drain(..model.len().saturating_sub(KEPT));
+                let soon = ClusterMillis(now.0 + 6);
+                while model.iter().filter(|(_, reply)| reply.until > soon).count() > KEPT {
+                    model.remove(0);
+                }
+                while model.iter().filter(|(_, reply)| reply.until <= soon).count() > KEPT {
+                    model.remove((0..model.len()).min_by_key(|index| model[*index].1.until).unwrap());
+                }
                 replies.expire(now, &mut removed);
-                replies.evict(KEPT, true, &mut removed);
+                replies.evict_by_lifetime(KEPT, soon, &mut removed);
+                replies.queues.retain(|queue| queue.front().is_some());
                 prop_assert_eq!(BTreeSet::from_iter(removed), &before - &keys(&model));
 
                 let key = RequestKey { client: 1, sequence };

@@ -14,13 +14,29 @@ fn apply_with_key(state: &mut State, key: u64, named: bool) -> (Revision, bool) 
     (reply_revision, reply_revision != revision)
 }
 
-#[test]
-fn full_reply_cache_evicts_the_oldest() {
+fn new_state() -> State {
     let mut state = State::default();
     let raise = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }.into();
     let entry =
         Entry { revision: Revision(1), term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request: raise };
     state.apply(&entry);
+    state
+}
+
+#[test]
+fn short_lived_replies_do_not_evict_that_of_an_idempotency_key() {
+    let mut state = new_state();
+    let (keyed, _) = apply_with_key(&mut state, 0, true);
+    for key in 1..=REPLIES_KEPT_MAX as u64 + 10 {
+        apply_with_key(&mut state, key, false);
+    }
+    assert_eq!(state.answers_kept(), REPLIES_KEPT_MAX + 1);
+    assert_eq!(apply_with_key(&mut state, 0, true), (keyed, true), "it was applied twice");
+}
+
+#[test]
+fn full_reply_cache_evicts_the_oldest() {
+    let mut state = new_state();
     // Fill the cache with day-long replies, then add a short-lived one.
     let capacity = REPLIES_KEPT_MAX as u64;
     for key in 0..capacity {
@@ -31,8 +47,8 @@ fn full_reply_cache_evicts_the_oldest() {
         apply_with_key(&mut state, capacity + key, true);
     }
     assert_eq!(apply_with_key(&mut state, capacity, false), (short_lived, true), "it was applied twice");
-    assert!(state.answers_kept() <= REPLIES_KEPT_MAX);
-    assert!(!apply_with_key(&mut state, 1_000, true).1, "it was among the oldest");
+    assert!(state.answers_kept() <= REPLIES_KEPT_MAX + 1);
+    assert!(!apply_with_key(&mut state, 999, true).1, "it was among the oldest");
     assert!(apply_with_key(&mut state, 1_100, true).1, "a newer reply was evicted");
 
     // A reloaded state behaves the same.
