@@ -159,9 +159,11 @@ pub(super) fn read(machine: String, parsed: &[Directive], directives: &mut Direc
         }
     }
 
+    // With this directive, keepalived runs no script as root unless the file says so.
     let security =
         parsed.iter().flat_map(|block| &block.children).find(|child| child.keyword() == "enable_script_security");
     if let Some(security) = security.filter(|_| has_script_without_user(&reader.config)) {
+        reader.config.script_user = Some("keepalived_script".to_owned());
         reader.directives.needs_work(security.id, gaps::DEFAULT_USER);
     }
     Ok(reader.config)

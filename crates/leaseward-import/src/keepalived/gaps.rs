@@ -137,8 +137,8 @@ crate::report::gaps! {
         "check `user` in the spec",
         "reference/server-spec.md#keys";
     DEFAULT_USER:
-        "keepalived ran a script without a user as keepalived_script, or not at all, but the spec runs it as root",
-        "add `script_user` to global_defs, and import again",
+        "a script without a user runs as keepalived_script; keepalived skipped it if that user does not exist",
+        "create that user on each machine, or add `script_user` to global_defs and import again",
         "how-to/from-keepalived.md#scripts";
     TOO_LONG:
         "the scripts are too long for a spec, so it lacks this one",

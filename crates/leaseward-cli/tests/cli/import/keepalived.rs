@@ -306,7 +306,7 @@ fn every_other_directive_is_listed() {
         (instance("") + "interface_up_down_delays { eth0 1.5 }", "whatever these delays are"),
         (instance("") + "global_defs { vrrp_strict }", "drops packets"),
         (instance("") + "global_defs { enable_snmp_vrrp }", "no SNMP agent"),
-        (instance("notify_master /bin/a") + "global_defs { enable_script_security }", "runs it as root"),
+        (instance("notify_master /bin/a") + "global_defs { enable_script_security }", "runs as keepalived_script"),
         (with_script("script /bin/a ; fall 30", "track_interface { eth1 }"), "eth1: all tests become one check"),
         (instance("notify_master \"systemctl start app\""), "outside the fence"),
         (instance("smtp_alert") + "global_defs { smtp_server 10.0.0.1 }", "sends no mail"),
@@ -321,6 +321,12 @@ fn every_other_directive_is_listed() {
     import(&[instance("smtp_alert ; garp_master_delay 1 ; virtual_routes { }")]).assert_open(&[]);
     import(&[instance("strict_mode off ; garp_master_refresh 60 ; down_timer_adverts 3")]).assert_open(&[]);
     import(&[instance("notify_master /bin/a nobody") + "global_defs { enable_script_security }"]).assert_open(&[]);
+}
+
+#[test]
+fn script_security_keeps_a_script_from_becoming_roots() {
+    let imported = import(&[instance("notify_master /bin/a") + "global_defs { enable_script_security }"]);
+    assert_eq!(imported.spec("A")["hooks"]["post_start"]["user"], "keepalived_script");
 }
 
 #[test]
