@@ -253,7 +253,7 @@ pub(crate) struct Tls {
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Access {
     /// On a voter that accepts plaintext, give every local user root's access. Cannot be false with `tls.plain`.
-    /// Default: only with `tls.plain`, or in a cluster created before feature level 16.
+    /// Default: only with `tls.plain`.
     pub(crate) trust_local_users: Option<bool>,
 }
 

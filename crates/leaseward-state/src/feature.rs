@@ -100,7 +100,7 @@ pub(crate) const ROLLBACK_SKIPS_REJECTED: u32 = 14;
 pub(crate) const NO_VERSION_REUSE: u32 = 15;
 
 /// A cluster that is created at this level or above keeps three voters and does not trust every local user
-/// ([`State::has_safe_defaults`](crate::State::has_safe_defaults)). An upgrade to this level changes neither.
+/// ([`State::has_safe_defaults`](crate::State::has_safe_defaults)). Older ones follow at [`SAFE_DEFAULTS`].
 pub const SAFE_AT_CREATION: u32 = 16;
 
 /// From this level on, nodes compare digests of their states. Earlier releases cannot read the request.

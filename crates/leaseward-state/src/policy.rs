@@ -14,8 +14,7 @@ use crate::name::MachineName;
 use crate::table::{Single, Table};
 use crate::token::UnixMillis;
 
-/// [`Policy::voters_min`] of a new cluster. [`Policy::default`] has 1: the value of older clusters that never stored a
-/// policy.
+/// The default of [`Policy::voters_min`]. [`Policy::default`] has 1, from which the logs of older clusters start.
 pub const VOTERS_MIN_DEFAULT: u32 = 3;
 
 /// A period without automatic moves or restarts.

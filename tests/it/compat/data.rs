@@ -60,9 +60,10 @@ async fn released_directories_open_and_keep_their_defaults() {
         start_and_check_data(&mut lab).await;
         assert_eq!(field(&lab, "lease get before-snapshot", ".holder"), "first");
         assert_eq!(field(&lab, "lease get after-snapshot", ".holder"), "second");
-        lab.works(&["node", "upgrade", "--finish"]);
-        assert_eq!(field(&lab, "policy get", ".voters_min"), "1");
         assert!(lab.run(&["status"]).1.contains("access is open: any local user"));
+        lab.works(&["node", "upgrade", "--finish"]);
+        assert_eq!(field(&lab, "policy get", ".voters_min"), "3");
+        assert!(!lab.run(&["status"]).1.contains("access is open"));
     }
 }
 

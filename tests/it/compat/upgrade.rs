@@ -81,7 +81,8 @@ async fn from_6acb461_no_server_restarts() {
     lab.set_binary(released);
     check(&lab, "released command line");
     let status: Value = lab.status().await.expect("a status");
-    assert!(status["health"] == "ok" && status["warnings"].to_string().contains("voters_min=3"), "{status}");
+    assert_eq!(status["health"], "ok", "{status}");
+    assert_eq!(lab.works(&["policy", "get", "-o", "field=.voters_min"]).trim(), "3");
 
     assert!(status["warnings"].to_string().contains("no scheduled backups"), "{status}");
 

@@ -8,7 +8,6 @@ use leaseward_raft::tls::internal::CaValidity;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::notify::Problem;
 use leaseward_state::internal::unit_of;
-use leaseward_state::policy::VOTERS_MIN_DEFAULT;
 use leaseward_state::server::{ServerKind, ServerSpec};
 use leaseward_state::{State, UnixMillis};
 
@@ -28,8 +27,16 @@ pub(super) fn find(replica: &Replica, state: &State, nodes: usize, now_ms: u64) 
     if let Some(text) = open_access_warning(replica) {
         problems.push(kinds::OPEN_ACCESS.of_cluster("access", text, "leaseward token create admin --role admin"));
     }
-    if let Some(text) = shrinking_warning(state, nodes).filter(|_| replica.voters_needed(nodes) > 1) {
-        problems.push(kinds::LOW_VOTERS_MIN.of_cluster("voters", text, "leaseward policy set voters_min=3"));
+    if let Some(raised) = state.raised_voters_min().filter(|_| replica.voters_needed(nodes) > 1) {
+        let text = format!(
+            "finishing the upgrade sets voters_min={raised}, so that lost nodes cannot shrink this cluster to one voter"
+        );
+        problems.push(kinds::DEFAULT_CHANGES.of_cluster("voters", text, "leaseward policy get"));
+    }
+    if !state.has_safe_defaults() && replica.transport() == Transport::PlainLoopback && replica.trusts_local_users() {
+        let text = "once the upgrade is finished, only root and the agent's user administer this cluster without a \
+                    token; give other local users a token";
+        problems.push(kinds::DEFAULT_CHANGES.of_cluster("local-users", text, "leaseward token create --help"));
     }
 
     for (name, set) in state.sets() {
@@ -163,17 +170,6 @@ pub fn reload_warning_among<'a>(
     let can_reload = is_unit || options.reload.is_some() || matches!(options.kind, ServerKind::Ocf(_));
     (action.uses_own_reload() && !can_reload).then(|| {
         format!("config/{set} cannot reload server {server}; add `reload` or `reload_signal` to the server's spec")
-    })
-}
-
-/// On a newer cluster a low minimum is the operator's choice.
-fn shrinking_warning(state: &State, nodes: usize) -> Option<String> {
-    let policy = state.policy();
-    let could_keep_three = nodes.min(policy.voters_max as usize) >= VOTERS_MIN_DEFAULT as usize;
-    (!state.has_safe_defaults() && could_keep_three && policy.voters_min < VOTERS_MIN_DEFAULT).then(|| {
-        "lost nodes can shrink this cluster to one voter, whose loss stops it; run `leaseward policy set \
-         voters_min=3`"
-            .to_owned()
     })
 }
 

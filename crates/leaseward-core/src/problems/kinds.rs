@@ -127,7 +127,6 @@ kinds! {
     PLAINTEXT_ACCEPTED = "plaintext_accepted", Info, degrades: false, after: 0;
     CA_ROTATING = "ca_rotating", Info, degrades: false, after: 0;
     BACKUPS_OFF = "backups_off", Info, degrades: false, after: 0;
-    LOW_VOTERS_MIN = "low_voters_min", Info, degrades: false, after: 0;
     DEFAULT_CHANGES = "default_changes", Info, degrades: false, after: 0;
     RELOAD_UNREACHABLE = "reload_unreachable", Info, degrades: false, after: 0;
     UNIT_TIMEOUT = "unit_timeout", Info, degrades: false, after: 0;

@@ -59,7 +59,7 @@ pub struct Policy {
     pub voters_max: u32,
     /// Minimum number of voters, counting lost voters that cannot be replaced. Must be odd. With 1, the cluster can
     /// shrink to one node, whose disk may hold the only copy of acknowledged writes. With 3, it stops before that.
-    /// Omitted or 0: 3, or 1 in a cluster that was created before feature level 16.
+    /// Omitted or 0: 3, or `voters_max` if that is lower.
     #[serde(default)]
     pub voters_min: u32,
     /// Time without contact after which a voter counts as lost.

@@ -54,11 +54,7 @@ async fn put(
     Body(body): Body<Policy>,
 ) -> Result<At<Response>, Fault> {
     let voters_min = match body.voters_min {
-        0 => {
-            let state = api.read_linearizable().await?;
-            let is_new = state.has_safe_defaults() || state.revision().0 == 0;
-            if is_new { policy::VOTERS_MIN_DEFAULT.min(body.voters_max) } else { 1 }
-        }
+        0 => policy::VOTERS_MIN_DEFAULT.min(body.voters_max),
         given => given,
     };
     let policy = Policy { voters_min, ..body }.into_stored()?;

@@ -5,7 +5,7 @@ use super::query::key_history;
 use super::{ClusterPolicy, Pause, Policy, VOTERS_MIN_DEFAULT};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::{REPLICAS, SAFE_AT_CREATION};
+use crate::feature::{REPLICAS, SAFE_AT_CREATION, SAFE_DEFAULTS};
 use crate::lease::apply::restore_wait::follow_restore_wait;
 use crate::limits::{CANDIDATES_MAX, VOTER_SILENCE_MS_MIN, VOTERS_MAX};
 use crate::machine::apply::{all_orders_changed, set_cordon};
@@ -44,10 +44,18 @@ impl State {
         &self.policy.current
     }
 
-    /// Returns whether the cluster was created at [`crate::feature::SAFE_AT_CREATION`] or above.
+    /// Returns whether the cluster keeps three voters and distrusts local users by default. Only one that was created
+    /// below [`SAFE_AT_CREATION`] and has not reached [`SAFE_DEFAULTS`] does not.
     #[must_use]
     pub fn has_safe_defaults(&self) -> bool {
-        !self.policy.initial_level.is_empty()
+        !self.policy.initial_level.is_empty() || self.feature_level() >= SAFE_DEFAULTS
+    }
+
+    /// Returns the `voters_min` that replaces the default of an old cluster at [`SAFE_DEFAULTS`], if that differs.
+    #[must_use]
+    pub fn raised_voters_min(&self) -> Option<u32> {
+        let raised = VOTERS_MIN_DEFAULT.min(self.policy().voters_max);
+        (!self.has_safe_defaults() && self.policy().voters_min < raised).then_some(raised)
     }
 }
 
@@ -151,6 +159,13 @@ pub(crate) fn raise_feature_level(state: &mut State, to: u32, events: &mut Vec<E
     if state.revision() == Revision(1) && to >= SAFE_AT_CREATION {
         state.policy.initial_level.insert((), to);
         state.policy.current.edit().voters_min = VOTERS_MIN_DEFAULT;
+    }
+    if to >= SAFE_DEFAULTS
+        && let Some(voters_min) = state.raised_voters_min()
+    {
+        let policy = state.policy.current.edit();
+        (policy.voters_min, policy.version) = (voters_min, policy.version + 1);
+        events.push(Event::PolicyChanged { version: policy.version });
     }
     if state.feature_level() < REPLICAS && to >= REPLICAS {
         exempt_misplaced(state);

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 use leaseward_state::command::{Assign, OpenMachine};
+use leaseward_state::feature::SAFE_DEFAULTS;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::policy::Policy;
 use leaseward_state::server::{Cause, Hook, HookStep, Placement, ServerSpec};
@@ -34,6 +35,22 @@ fn only_a_new_cluster_gets_the_new_defaults_and_a_restore_keeps_them() {
         let state = State::restore(through_levels(levels).restored(UnixMillis(0)).unwrap().records()).unwrap();
         assert_eq!((state.has_safe_defaults(), state.policy().voters_min), expected);
         assert_eq!(state.policy().version, 0);
+    }
+}
+
+#[test]
+fn finished_upgrade_gives_an_old_cluster_the_defaults_and_keeps_a_later_choice() {
+    let mut state = through_levels(&[15, 30]);
+    assert_eq!((state.has_safe_defaults(), state.raised_voters_min()), (false, Some(3)));
+    let finish = Command::RaiseFeatureLevel { to: SAFE_DEFAULTS, term: Term(1) };
+    apply(&mut state, finish.clone());
+    assert_eq!((state.has_safe_defaults(), state.policy().voters_min, state.policy().version), (true, 3, 1));
+
+    for mut state in [state, through_levels(&[16])] {
+        let policy = Box::new(Policy { voters_min: 1, ..state.policy().clone() });
+        apply(&mut state, Command::PutPolicy { policy, if_version: None });
+        apply(&mut state, finish.clone());
+        assert_eq!(state.policy().voters_min, 1);
     }
 }
 

@@ -20,7 +20,8 @@ impl Replica {
     }
 
     /// Returns whether every local user may request everything that no access token protects. That is always so with
-    /// [`Transport::PlainAnywhere`], and by default in clusters that were created before feature level 16.
+    /// [`Transport::PlainAnywhere`], and by default in a cluster from before feature level 16, until its upgrade is
+    /// finished.
     #[must_use]
     pub fn trusts_local_users(&self) -> bool {
         self.parts.server.trusts_local_users()
