@@ -298,13 +298,17 @@ pub(crate) enum Command {
     Policy(PolicyCommand),
     /// Write the cluster's specs to a folder, in the form that `apply` reads.
     ///
-    /// Writes policy.toml, servers/, services/, timers/, sets/ and notify/, without defaults. The files are private,
-    /// because specs can hold secrets. Deletes the files of objects that the cluster lacks, after a confirmation.
+    /// Writes policy.toml, servers/, services/, timers/, sets/ and notify/, without defaults. Values that may be
+    /// secrets, such as variables and the arguments of commands, become `(hidden)`, which `apply` replaces with the
+    /// cluster's value. Deletes the files of objects that the cluster lacks, after a confirmation.
     #[command(after_help = "Examples:\n  leaseward export --to exported\n  leaseward export --to exported --dry-run")]
     Export {
         /// Folder to create or update.
         #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
         to: PathBuf,
+        /// Write the real values, to copy the specs to another cluster. Do not commit the files.
+        #[arg(long)]
+        with_secrets: bool,
     },
     /// Translate a keepalived or Pacemaker configuration into a spec folder.
     ///

@@ -225,7 +225,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Policy(policy) => commands::policy::run(session, policy).await.map(ok),
         Command::Diff(folder) => desired::diff::run(session, &folder).await.map(ExitCode::from),
         Command::Apply(apply) => desired::apply::run(session, &apply).await.map(ok),
-        Command::Export { to } => desired::export::run(session, &to).await.map(ok),
+        Command::Export { to, with_secrets } => desired::export::run(session, &to, with_secrets).await.map(ok),
         Command::Whatif { event } => commands::whatif::run(session, &event).await.map(ok),
         Command::Backup(BackupCommand::Create { file, force, ca }) => {
             commands::backup::create(&session.api, &session.output, &file, force, &ca).await.map(ok)

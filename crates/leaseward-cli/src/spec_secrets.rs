@@ -1,4 +1,4 @@
-//! Lets the cluster compare the values of specs that the caller may not read.
+//! Resolves the placeholders in spec files, and lets the cluster compare the values that the caller may not read.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,11 @@ use crate::session::Session;
 pub(crate) async fn are_hidden(session: &Session) -> Result<bool, Diagnostic> {
     // The same rule hides logs and variables.
     Ok(!session.api.get::<Identity>("/v1/whoami").await?.may_read_logs)
+}
+
+/// Returns a file's spec with the values of `live` in place of its placeholders.
+pub(crate) fn restored(origin: &str, spec: &Spec, live: Option<&Spec>) -> Result<Spec, Diagnostic> {
+    spec.restored(live).map_err(|problem| crate::settings::file::error(origin, *problem))
 }
 
 /// Returns the hidden keys in which each named spec differs from the cluster's.

@@ -188,6 +188,10 @@ impl Spec {
     /// # Errors
     /// A [`Problem`] for a value that cannot be serialized.
     pub fn canonical(&self) -> Result<String, Box<Problem>> {
+        Ok(tidy::toml(&self.canonical_keys()?))
+    }
+
+    fn canonical_keys(&self) -> Result<Value, Box<Problem>> {
         let stored = self.normalized();
         let mut keys =
             serde_json::to_value(stored.as_ref().unwrap_or(self)).map_err(|error| invalid(error.to_string()))?;
@@ -199,7 +203,7 @@ impl Spec {
                 |keys: &Value| Self::from_json(self.kind(), keys).ok().and_then(|it| it.normalized()) == stored;
             tidy::remove_defaults(&mut keys, "", &is_same);
         }
-        Ok(tidy::toml(&keys))
+        Ok(keys)
     }
 
     /// Returns the text of the object's file: the canonical form, with `name` if the kind has that key.
@@ -207,12 +211,16 @@ impl Spec {
     /// # Errors
     /// As [`Self::canonical`].
     pub fn to_file(&self, name: &str) -> Result<String, Box<Problem>> {
-        let keys = self.canonical()?;
-        Ok(match self {
+        Ok(self.file_text(name, &self.canonical_keys()?))
+    }
+
+    fn file_text(&self, name: &str, keys: &Value) -> String {
+        let keys = tidy::toml(keys);
+        match self {
             Self::Policy(_) | Self::Set(_) if keys.is_empty() => "# Every key has its default.\n".to_owned(),
             Self::Policy(_) | Self::Set(_) => keys,
             _ => format!("name = {}\n{keys}", tidy::string(name)),
-        })
+        }
     }
 
     fn from_json(kind: Kind, keys: &Value) -> serde_json::Result<Self> {

@@ -75,7 +75,7 @@ pub mod internal {
     pub use crate::config::routes::member_files::MemberFiles;
     pub use crate::config::spec::{SetHookFile, SetPolicy};
     pub use crate::desired::schema::json_schema;
-    pub use crate::desired::secrets::{assume_hidden_values, mask_variables};
+    pub use crate::desired::secrets::{assume_hidden_values, mask_secrets};
     pub use crate::desired::validate::{LoadedSpec, SpecReport, SpecSource, validate_specs};
     pub use leaseward_core::internal::problems::check_timeout_warning;
 

@@ -63,6 +63,7 @@ pub use crate::standby::query::{Standby, check_result};
 pub use crate::standby::spec::{CheckKind, StandbyCheck};
 pub use crate::state::records::{Touched, estimated_records};
 pub use crate::state::replies::expires_more_replies;
+pub use crate::text::redact::{HIDDEN, program_name, public_reason, without_credentials, without_stored_arguments};
 pub use crate::text::shell::{shell_quoted, shell_word};
 pub use crate::timer::change::{EndedSchedule, ScheduleChange};
 pub use crate::timer::command::StopRun;

@@ -1,5 +1,6 @@
 //! Helpers for showing text. Stored text is never changed: each output format escapes it as it is written.
 
+pub(crate) mod redact;
 pub(crate) mod shell;
 
 use std::borrow::Cow;

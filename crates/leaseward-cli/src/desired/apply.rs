@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use leaseward_http::internal::{ApplyPlan, ApplyProgress, ApplySpecs, Kind, ServerList, ServiceList, Spec, SpecChange};
 use leaseward_http::model::{Problem, Wide, toml_file};
+use leaseward_state::internal::HIDDEN;
 use leaseward_state::Code;
 use leaseward_state::text::counted;
 use reqwest::Method;
@@ -175,7 +176,11 @@ fn request(changes: &[&Difference], revision: Wide, force: bool) -> ApplySpecs {
     let changes = changes.iter().map(|change| SpecChange {
         path: change.kind.path(&change.name).display().to_string(),
         version: change.live.as_ref().map_or(0, |live| live.version),
-        toml: change.file.as_ref().map(|file| file.text.clone()),
+        // A node of an earlier release would store a placeholder.
+        toml: change.file.as_ref().map(|file| {
+            let restored = file.text.contains(HIDDEN).then(|| file.spec.to_file(&file.name).ok());
+            restored.flatten().unwrap_or_else(|| file.text.clone())
+        }),
         remove: change.file.is_none(),
     });
     ApplySpecs { revision, max_ttl, force, changes: changes.collect() }

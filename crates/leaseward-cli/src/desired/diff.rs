@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use leaseward_http::internal::{Kind, ReceiverFile, Spec, assume_hidden_values, mask_variables};
+use leaseward_http::internal::{Kind, ReceiverFile, Spec, assume_hidden_values};
 use leaseward_state::Code;
 use serde_json::{Value, json};
 
@@ -55,21 +55,10 @@ impl Difference {
                 .map(|key| format!("-{key} = \"(hidden)\"\n+{key} = \"(hidden, changed)\"\n"))
                 .collect());
         }
-        let (mut old, mut new) = (
-            self.live.as_ref().map(|object| object.spec.clone()),
-            self.file.as_ref().map(|object| object.spec.clone()),
-        );
-        mask_variables(old.as_mut(), new.as_mut());
-        let text = |spec: Option<&Spec>| match spec {
-            None => Ok(String::new()),
-            // Masking makes a spec invalid, so its defaults must go first.
-            Some(spec @ Spec::Receiver(file)) => {
-                let normalized = ReceiverFile::from_toml(&canonical(spec)?);
-                canonical(&Spec::Receiver(normalized.as_ref().unwrap_or(file).masked()))
-            }
-            Some(spec) => canonical(spec),
-        };
-        Ok(crate::output::line_diff(&text(old.as_ref())?, &text(new.as_ref())?).unified_diff().to_string())
+        let (old, new) = (self.live.as_ref().map(|live| &live.spec), self.file.as_ref().map(|file| &file.spec));
+        let [old, new] =
+            Spec::masked_versions(old, new).map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
+        Ok(crate::output::line_diff(&old, &new).unified_diff().to_string())
     }
 }
 
@@ -108,8 +97,15 @@ pub(super) async fn compare(
         purpose == Purpose::Prune
             && live.objects.get(&(kind, name.to_owned())).is_some_and(|object| is_extra(name, object))
     };
-    let files = load(path, &specs, &|name, spec| !is_pruned(name, spec.kind()))?;
+    let mut files = load(path, &specs, &|name, spec| !is_pruned(name, spec.kind()))?;
     check_folder(path, &files, purpose)?;
+    for file in &mut files {
+        // The cluster compares a receiver that the caller may not read.
+        if file.spec.kind() != Kind::Receiver || !live.hidden_receivers.contains(&file.name) {
+            let stored = live.objects.get(&(file.spec.kind(), file.name.clone())).map(|object| &object.spec);
+            file.spec = spec_secrets::restored(&file.origin, &file.spec, stored)?;
+        }
+    }
 
     let mut hidden_keys = compare_hidden(session, &mut live, &files, purpose).await?;
     let is_in_folder: BTreeSet<_> = files.iter().map(|file| (file.spec.kind(), file.name.as_str())).collect();
@@ -189,11 +185,11 @@ async fn compare_hidden(
             receivers.clear();
         }
     }
-    let are_variables_hidden = purpose == Purpose::Diff && spec_secrets::are_hidden(session).await?;
+    let are_secrets_hidden = purpose == Purpose::Diff && spec_secrets::are_hidden(session).await?;
     let is_hidden = |file: &&Loaded| match file.spec.kind() {
         Kind::Receiver => receivers.contains(&file.name),
-        Kind::Policy | Kind::Set => false,
-        kind => are_variables_hidden && live.objects.contains_key(&(kind, file.name.clone())),
+        Kind::Policy => false,
+        kind => are_secrets_hidden && live.objects.contains_key(&(kind, file.name.clone())),
     };
     let compared: Vec<_> = files.iter().filter(is_hidden).collect();
     let mut changed =

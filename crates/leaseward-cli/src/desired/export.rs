@@ -4,6 +4,7 @@
 //! - Nothing is written until every spec was read and every deletion was confirmed.
 //! - A file is private from its creation, and appears under its name only when it is complete.
 //! - A file that already means the same keeps its text, and so its comments.
+//! - Without `--with-secrets`, no file gains a value that may be a secret, and none keeps one from that flag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 use leaseward_http::internal::{Kind, Spec};
 use leaseward_os::internal::{Durability, Replacement};
 use leaseward_state::Code;
+use leaseward_state::internal::HIDDEN;
 use leaseward_state::text::counted;
 use serde_json::json;
 
@@ -27,6 +29,9 @@ use crate::unfinished::TempPath;
 /// Variables, URLs and the arguments of any command may be secrets.
 const PRIVATE: u32 = 0o600;
 
+/// The first line of a file that `--with-secrets` wrote.
+const SECRETS_HEADER: &str = "# Exported with its secrets. Do not commit this file.\n";
+
 /// What the export does to one file.
 enum Action {
     Keep,
@@ -34,12 +39,12 @@ enum Action {
     Delete,
 }
 
-pub(crate) async fn run(session: &Session, dir: &Path) -> Result<(), Diagnostic> {
+pub(crate) async fn run(session: &Session, dir: &Path, with_secrets: bool) -> Result<(), Diagnostic> {
     let mut live = Live::fetch(session).await?;
     live.objects.retain(|_, object| !object.is_removing);
     warn_about_omissions(&live);
 
-    let actions = plan(&live, dir)?;
+    let actions = plan(&live, dir, with_secrets)?;
     let stale = actions.iter().filter(|(_, action)| matches!(action, Action::Delete));
     let stale: Vec<_> = stale.map(|(path, _)| dir.join(path).display().to_string()).collect();
     if !stale.is_empty() {
@@ -55,6 +60,9 @@ pub(crate) async fn run(session: &Session, dir: &Path) -> Result<(), Diagnostic>
             perform(&dir.join(path), action)?;
         }
         note!("✓ exported {summary}");
+    }
+    if !with_secrets && actions.values().any(|action| matches!(action, Action::Write(text) if text.contains(HIDDEN))) {
+        note!("{HIDDEN} stands for a value that this cluster stores; to copy the cluster, add --with-secrets");
     }
 
     let row = |(path, action): (&PathBuf, &Action)| {
@@ -80,7 +88,7 @@ fn warn_about_omissions(live: &Live) {
 }
 
 /// Returns the action for each path, relative to `dir`.
-fn plan(live: &Live, dir: &Path) -> Result<BTreeMap<PathBuf, Action>, Diagnostic> {
+fn plan(live: &Live, dir: &Path, with_secrets: bool) -> Result<BTreeMap<PathBuf, Action>, Diagnostic> {
     let mut spec_paths = BTreeSet::new();
     for kind in Kind::ALL {
         if kind != Kind::Policy && (kind != Kind::Receiver || live.hidden_receivers.is_empty()) {
@@ -90,12 +98,25 @@ fn plan(live: &Live, dir: &Path) -> Result<BTreeMap<PathBuf, Action>, Diagnostic
     let mut actions: BTreeMap<_, _> = spec_paths.into_iter().map(|path| (path, Action::Delete)).collect();
     for ((kind, name), object) in &live.objects {
         let path = kind.path(name);
-        let text = file_text(name, &object.spec)?;
-        let old = fs::read_to_string(dir.join(&path)).ok().and_then(|old| Spec::parse(*kind, &old).ok());
-        let is_same = old.is_some_and(|old| old.to_file(old.name().unwrap_or(name)).is_ok_and(|old| old == text));
-        actions.insert(path, if is_same { Action::Keep } else { Action::Write(text) });
+        let old = fs::read_to_string(dir.join(&path)).ok();
+        actions.insert(path, update(name, &object.spec, old, with_secrets)?);
     }
     Ok(actions)
+}
+
+/// Returns the action that makes a file, whose text is `old`, mean the `live` spec.
+fn update(name: &str, live: &Spec, old: Option<String>, with_secrets: bool) -> Result<Action, Diagnostic> {
+    let text = file_text(name, live)?;
+    let old = old.filter(|old| with_secrets || !old.contains(SECRETS_HEADER.trim_end()));
+    let old = old.and_then(|old| Spec::parse(live.kind(), &old).ok());
+    let meant = old.as_ref().and_then(|old| old.restored(Some(live).filter(|_| !with_secrets)).ok());
+    if meant.is_some_and(|old| old.to_file(old.name().unwrap_or(name)).is_ok_and(|old| old == text)) {
+        return Ok(Action::Keep);
+    }
+
+    let hidden = live.to_file_without_secrets(name, old.as_ref().filter(|_| !with_secrets));
+    let hidden = hidden.map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
+    Ok(Action::Write(if with_secrets && hidden != text { format!("{SECRETS_HEADER}{text}") } else { hidden }))
 }
 
 /// Collects the spec files in the subfolder `below`. It follows no link inside that folder.

@@ -1,4 +1,4 @@
-//! `get -o toml`: prints one object's spec as `export` writes it.
+//! `get -o toml`: prints one object's spec as `export --with-secrets` writes it.
 
 use leaseward_http::internal::{Kind, Receiver, Server, Service, Spec};
 use leaseward_http::model::Timer;

@@ -1,7 +1,6 @@
 //! Reads the specs that a cluster has.
 //!
-//! Invariant: only [`Live::fetch_visible`] returns placeholders for hidden values. An `apply` of an export would store
-//! them.
+//! Invariant: only [`Live::fetch_visible`] returns placeholders for hidden values.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +54,7 @@ impl Live {
         Self::fetch_visible(session).await
     }
 
-    /// As [`Self::fetch`], also for a caller from whom the values of variables are hidden.
+    /// As [`Self::fetch`], also for a caller from whom secrets are hidden.
     pub(super) async fn fetch_visible(session: &Session) -> Result<Self, Diagnostic> {
         let (api, mut live) = (&session.api, Self::default());
         live.add(String::new(), policy(session).await?);

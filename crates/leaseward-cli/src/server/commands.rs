@@ -12,7 +12,7 @@ use std::time::Duration;
 use leaseward::ServerName;
 use leaseward_http::internal::{
     ApplyPlan, ApplySpecs, Server, ServerFile, ServerList, SetPolicy, Spec, SpecChange, assume_hidden_values,
-    mask_variables,
+    mask_secrets,
 };
 use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, Wanted, Wide, toml_file};
 use leaseward_state::Code;
@@ -187,10 +187,10 @@ fn local_logs(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
 
 /// Shows each key that a file would change. Exits with 1 if there is one.
 async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
-    let (name, spec) = open(file)?;
+    let (name, spec, existing) = open_for_cluster(session, file).await?;
     let (desired, added) = spec.to_stored().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
-    let mut new = Spec::Server(ServerFile::from_stored(&name, &desired, Some(&added)));
-    let mut old = not_found_as_none(get(session, &name).await)?.map(|server| Spec::Server(server.spec));
+    let new = Spec::Server(ServerFile::from_stored(&name, &desired, Some(&added)));
+    let mut old = existing.map(|server| Spec::Server(server.spec));
     if let Some(old) = &mut old
         && spec_secrets::are_hidden(session).await?
     {
@@ -204,10 +204,9 @@ async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
         note_former_failure_limit(&name);
     }
     let stored = old.as_ref().map(|old| without_stored_defaults(old, &written));
-    let mut old = stored.filter(|stored| json(stored) == json(&new)).or(old);
-    mask_variables(old.as_mut(), Some(&mut new));
+    let old = stored.filter(|stored| json(stored) == json(&new)).or(old);
 
-    let [old, new] = [old, Some(new)].map(|spec| serde_json::to_value(spec).unwrap_or_default());
+    let [old, new] = mask_secrets([old, Some(new)].map(|spec| serde_json::to_value(spec).unwrap_or_default()));
     let keys: BTreeSet<_> =
         [&old, &new].iter().filter_map(|spec| spec.as_object()).flat_map(|spec| spec.keys()).collect();
     let changed = keys.into_iter().filter(|key| old.get(key) != new.get(key));
@@ -276,8 +275,7 @@ pub(crate) async fn wait_until_running(
 
 /// Returns the servers that it has started or moved, or found running.
 async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String>, Diagnostic> {
-    let (name, spec) = open(file)?;
-    let existing = not_found_as_none(get(session, &name).await)?;
+    let (name, spec, existing) = open_for_cluster(session, file).await?;
     if let Ok(stored) = spec.to_spec() {
         warn_about_spec(session, &name, &stored, spec.unit.is_some()).await;
     }
@@ -382,6 +380,17 @@ fn is_restarted(server: &Server, new: &ServerFile) -> bool {
     };
     let has_instances = !server.instances.is_empty() && server.phase != ServerPhase::Stopped;
     (server.pid.is_some() || has_instances) && !is_equivalent
+}
+
+/// As [`open`], with the cluster's values in place of placeholders. Also returns the server, if it exists.
+async fn open_for_cluster(session: &Session, file: &Path) -> Result<(String, ServerFile, Option<Server>), Diagnostic> {
+    let (name, spec) = open(file)?;
+    let existing = not_found_as_none(get(session, &name).await)?;
+    let live = existing.as_ref().map(|server| Spec::Server(server.spec.clone()));
+    match spec_secrets::restored(&spec_file::origin(file), &Spec::Server(spec), live.as_ref())? {
+        Spec::Server(spec) => Ok((name, spec, existing)),
+        _ => unreachable!("a spec keeps its kind"),
+    }
 }
 
 /// Reads a spec file, and returns the server's name with it.

@@ -53,7 +53,7 @@ impl Change {
             || invalid(format!("`path` must be like policy.toml or servers/NAME.toml, not {}", requested.path));
         let (kind, own) = Kind::name_at(Path::new(&requested.path)).ok_or_else(unknown)?;
         let target = match (&requested.toml, requested.remove) {
-            (Some(text), false) => stored(state, &own, &Spec::parse(kind, text)?)?,
+            (Some(text), false) => stored(state, &own, &Spec::parse(kind, text)?.restored_from(state, &own)?)?,
             (None, true) => match kind {
                 Kind::Policy => return Err(invalid("the policy cannot be removed: send an empty `toml`").into()),
                 Kind::Receiver => Target::Receiver(name(&own)?, None),

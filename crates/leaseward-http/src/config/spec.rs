@@ -8,7 +8,7 @@ use leaseward_state::ServerName;
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
-use leaseward_state::internal::SetExtension;
+use leaseward_state::internal::{HIDDEN, SetExtension};
 use leaseward_state::server::SignalName;
 use serde::{Deserialize, Deserializer, Serialize, de};
 use utoipa::ToSchema;
@@ -159,7 +159,7 @@ fn is_off(flag: &Option<bool>) -> bool {
 }
 
 fn names_tree(check: &SetHook) -> bool {
-    check.command.iter().any(|word| word.contains("{tree}"))
+    check.command.iter().any(|word| word.contains("{tree}") || word == HIDDEN)
 }
 
 fn hook_timeout() -> Duration {

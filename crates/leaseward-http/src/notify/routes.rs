@@ -12,6 +12,8 @@ use utoipa_axum::routes;
 use super::model::{Receiver, ReceiverList, ReceiverTest};
 use super::spec::ReceiverFile;
 use super::view;
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::access::is_admin;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
@@ -80,6 +82,7 @@ async fn put(
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {receiver}")).into());
     }
     let receiver: ReceiverName = name(&receiver)?;
+    let file = restored(&*api.read_linearizable().await?, Kind::Receiver, receiver.as_str(), file)?;
     let spec = Box::new(file.to_stored()?);
     let command = NotifyCommand::Put { name: receiver.clone(), spec, if_version: write.version() };
     let (revision, _) = api.commit_single(&write, command.into()).await?;

@@ -7,6 +7,8 @@ use leaseward_state::{Code, Command, Reply, server};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::api::Api;
 use crate::config::routes::publish::prepare;
 use crate::content::Base;
@@ -67,7 +69,7 @@ async fn command(api: &Api, state: &leaseward_state::State, operation: Change) -
     Ok(match operation {
         Change::PutServer { server, spec, if_version } => {
             let server = name(&server)?;
-            let (spec, extension) = spec.to_stored()?;
+            let (spec, extension) = restored(state, Kind::Server, server.as_str(), spec)?.to_stored()?;
             let stored = state.server_extension(&server);
             Command::PutServer { server, spec: spec.into(), if_version }
                 .extended(extension.at_level(state.feature_level()), stored)

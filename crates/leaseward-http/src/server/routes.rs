@@ -25,6 +25,8 @@ use super::model::{Server, ServerList};
 use super::spec::ServerFile;
 use super::standby::{has_pending_check, move_blocker};
 use super::{history, instances, view};
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
@@ -135,8 +137,8 @@ async fn put(
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {server}")).into());
     }
 
-    let (spec, extension) = file.to_stored()?;
     let state = api.read_linearizable().await?;
+    let (spec, extension) = restored(&state, Kind::Server, server.as_str(), file)?.to_stored()?;
     let extension = extension.at_level(state.feature_level());
     // A retry must not be refused because of its own effect.
     if !params.force && api.stored_reply(&write, 0, &state).is_none() {

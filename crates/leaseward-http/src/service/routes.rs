@@ -16,6 +16,8 @@ use utoipa_axum::routes;
 use super::model::{Service, ServiceList};
 use super::spec::ServiceFile;
 use super::view;
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
@@ -92,9 +94,11 @@ async fn put(
     if file.name.as_ref().is_some_and(|name| name != service.as_str()) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {service}")).into());
     }
-    let (spec, extension) = file.to_stored()?;
+    let state = api.read_linearizable().await?;
+    let (spec, extension) = restored(&state, Kind::Service, service.as_str(), file)?.to_stored()?;
     let put = ServiceAction::Put { spec, if_version: write.version() }.on(&service);
-    let command = put.extended(extension, api.read_linearizable().await?.service_extension(&service));
+    let command = put.extended(extension, state.service_extension(&service));
+    drop(state);
     let (revision, _) = api.commit_single(&write, command).await?;
     changed(&api, &service, revision, StatusCode::OK)
 }

@@ -18,6 +18,8 @@ use utoipa_axum::routes;
 use super::model::{RequestedRun, StoppedRun, Timer, TimerHistory, TimerList};
 use super::spec::TimerFile;
 use super::view;
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
@@ -112,7 +114,7 @@ async fn put(
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {timer}")).into());
     }
     let state = api.read_linearizable().await?;
-    let (spec, extension) = stored(&state, &name(&timer)?, &file)?;
+    let (spec, extension) = stored(&state, &name(&timer)?, &restored(&state, Kind::Timer, &timer, file)?)?;
     let put = |timer| {
         let stored = state.timer_extension(&timer);
         Command::from(TimerCommand::Put(timer, spec.into(), write.version())).extended(extension, stored)

@@ -14,6 +14,8 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::publish::is_encrypted;
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::api::Api;
 use crate::config::model::{ConfigSet, MemberSync, SyncPhase};
 use crate::config::spec::SetPolicy;
@@ -70,6 +72,7 @@ async fn put_policy(
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
     let current = api.local_state().set(&set).map(|found| found.spec.ignore.clone()).unwrap_or_default();
+    let body = restored(&*api.read_linearizable().await?, Kind::Set, set.as_str(), body)?;
     let (spec, extension) = body.to_checked(&current)?;
     let revision = commit_policy(&api, &write, &set, spec, extension).await?;
     let state = api.state_after(revision, "the policy")?;
