@@ -20,6 +20,7 @@ pub(crate) mod local;
 mod nodes;
 pub(crate) mod objects;
 pub(crate) mod quorum;
+mod readers;
 pub(crate) mod servers;
 pub(crate) mod services;
 mod sites;
@@ -66,6 +67,7 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     problems.extend(services::find(state));
     problems.extend(objects::others(state, now_ms));
     problems.extend(tokens::find(survey, state, now_ms));
+    problems.extend(readers::find(replica, state));
     problems.extend(advice::find(replica, state, survey.nodes.len(), now_ms));
 
     // Several nodes can report the same problem.

@@ -30,6 +30,7 @@ use leaseward_state::{Code, SetName, State as ClusterState, TokenName, UnixMilli
 use tokio::time::timeout;
 
 use crate::access::caller::Caller;
+use crate::access::reader::is_restricted;
 use crate::access::revocation::while_allowed;
 use crate::access::source::Source;
 use crate::api::Api;
@@ -90,12 +91,11 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
         Err(fault) => return fault.into_response(),
     };
 
-    let since = state.revision();
     if !state.access().is_on() {
         if let Err(fault) = check_tokenless(&api, &mut request, &permission) {
             return fault.into_response();
         }
-        return while_allowed(&api, None, since, request, next).await;
+        return serve(&api, &state, None, request, next).await;
     }
 
     let now = UnixMillis(leaseward_raft::runtime::clock::wall_millis());
@@ -107,22 +107,27 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
     match identified.and_then(authorize) {
         Ok(caller) => {
             request.extensions_mut().insert(caller.clone());
-
-            // A publisher needs to see why the check of its own set failed.
-            let set = request.uri().path().strip_prefix("/v1/configs/").and_then(|rest| rest.split('/').next());
-            let read_permission = set.and_then(|set| set.parse().ok()).map_or(Permission::Operate, Permission::Publish);
-            let hides_hook_output =
-                state.tls().trust.restricts_reads && request.method().is_safe() && !caller.token.may(&read_permission);
-            // A value must arrive unchanged, whatever text it contains.
-            let path = request.uri().path();
-            let is_inputs = set.is_some() && path.split('/').nth(4) == Some("inputs");
-            let hides_hook_output = hides_hook_output && !path.starts_with("/v1/kv/") && !is_inputs;
-
-            let response = while_allowed(&api, Some(&caller), since, request, next).await;
-            if hides_hook_output { hook_output::hide(response) } else { response }
+            serve(&api, &state, Some(&caller), request, next).await
         }
         Err(fault) => challenge(fault),
     }
+}
+
+/// Serves an authorized request, without the output of programs that the caller may not read.
+async fn serve(api: &Api, state: &ClusterState, token: Option<&Caller>, request: Request, next: Next) -> Response {
+    let path = request.uri().path();
+    // A publisher needs to see why the check of its own set failed.
+    let set = path.strip_prefix("/v1/configs/").and_then(|rest| rest.split('/').next());
+    let permission = set.and_then(|set| set.parse().ok()).map_or(Permission::Operate, Permission::Publish);
+    // A value must arrive unchanged, whatever text it contains.
+    let is_value = path.starts_with("/v1/kv/") || set.is_some() && path.split('/').nth(4) == Some("inputs");
+    let caller = request.extensions().get::<Caller>();
+    let hides_output = request.method().is_safe()
+        && !is_value
+        && caller.is_some_and(|it| is_restricted(state, it) && !it.token.may(&permission));
+
+    let response = while_allowed(api, token, state.revision(), request, next).await;
+    if hides_output { hook_output::hide(response) } else { response }
 }
 
 /// Records the use of a request's token, or logs its refusal.
@@ -160,7 +165,7 @@ pub(crate) fn is_admin(api: &Api, request: &Extensions) -> bool {
     }
 }
 
-/// Without tokens, a user other than root and the agent's own may only read and hold leases.
+/// Without tokens, a user other than root and the agent's own may only hold leases, and read what holds no secret.
 fn check_tokenless(api: &Api, request: &mut Request, permission: &Permission) -> Result<(), Fault> {
     let origin = Source::from_extensions(request.extensions()).origin().cloned();
     if api.replica.requires_tls() && !origin.as_ref().is_some_and(|origin| origin.is_privileged()) {
@@ -172,7 +177,7 @@ fn check_tokenless(api: &Api, request: &mut Request, permission: &Permission) ->
     if origin.is_loopback() {
         host::check(api, request.headers())?;
     }
-    if *permission == Permission::Look || is_trusted(api, &origin) {
+    if is_trusted(api, &origin) {
         return Ok(());
     }
 

@@ -66,7 +66,7 @@ pub struct Trust {
     pub revision: Revision,
     /// Whether plaintext is still used or accepted.
     pub mode: TlsMode,
-    /// Whether roles below `operator` are denied server environments, server logs and private config files.
+    /// Whether reads are restricted even below feature level 31.
     pub restricts_reads: bool,
     /// The cluster's name in certificates.
     pub cluster: String,

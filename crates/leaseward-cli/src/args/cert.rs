@@ -73,13 +73,12 @@ pub(crate) enum CertCommand {
         cert_ttl: Duration,
     },
     /// Finish the move to TLS: switch the machines over, wait until no caller uses plaintext, and then refuse it.
-    #[command(after_help = "Examples:\n  leaseward cert require\n  leaseward cert require --restrict-reads")]
+    #[command(after_help = "Examples:\n  leaseward cert require")]
     Require {
         /// Do not wait for plaintext callers. They lose their leases, and their servers stop.
         #[arg(long)]
         force: bool,
-        /// Also deny roles below operator server environments, server logs and private config files.
-        #[arg(long)]
+        #[arg(long, hide = true)]
         restrict_reads: bool,
     },
 }

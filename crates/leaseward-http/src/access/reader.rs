@@ -1,23 +1,34 @@
-//! Hides secrets from roles below `operator`, in a cluster that restricts reads.
+//! Hides secrets from roles below `operator`, and from other local users.
 //!
 //! Invariant: any role can fetch a blob by its digest, so a restricted reader never learns the digest of a private file
 //! or of a manifest. It gets a substitute that is equal for equal content.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::LazyLock;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use leaseward_raft::tls::tokens::{Secret, hash};
 use leaseward_state::access::{Permission, Role};
 use leaseward_state::config::Manifest;
-use leaseward_state::{Code, SetName};
+use leaseward_state::{Code, SetName, State};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::access::caller::Caller;
 use crate::api::Api;
 use crate::config::model::ConfigSet;
+use crate::desired::secrets;
 use crate::model::{ConfigVersion, FileEntry};
 use crate::problem;
 use crate::response::Fault;
+
+/// The key for substitute digests while the cluster has no tokens.
+static TOKENLESS_KEY: LazyLock<[u8; 32]> = LazyLock::new(|| hash(&Secret::generate().0).0);
+
+pub(super) fn is_restricted(state: &State, caller: &Caller) -> bool {
+    state.restricts_reads() && !caller.token.may(&Permission::Operate)
+}
 
 /// The caller, if it is restricted, with the key for substitute digests.
 pub(crate) struct Reader(Option<(Caller, [u8; 32])>);
@@ -27,12 +38,10 @@ impl FromRequestParts<Api> for Reader {
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Infallible> {
         let state = api.local_state();
-        let is_restricted =
-            |caller: &&Caller| state.tls().trust.restricts_reads && !caller.token.may(&Permission::Operate);
         // Every node has the same one, and no restricted reader can learn it to guess a file's content.
         let admin = || state.access().tokens.values().find(|token| token.roles.contains(&Role::Admin));
-        let with_key = |caller: &Caller| (caller.clone(), admin().map_or([0; 32], |token| token.hash.0));
-        Ok(Self(parts.extensions.get().filter(is_restricted).map(with_key)))
+        let with_key = |caller: &Caller| (caller.clone(), admin().map_or(*TOKENLESS_KEY, |token| token.hash.0));
+        Ok(Self(parts.extensions.get().filter(|caller| is_restricted(&state, caller)).map(with_key)))
     }
 }
 
@@ -45,14 +54,14 @@ impl Reader {
         self.0.is_some()
     }
 
-    /// Replaces the values with a placeholder, if the reader is restricted.
-    pub(crate) fn hide_values<V: From<&'static str>>(&self, map: &mut BTreeMap<String, V>) {
+    /// Replaces the secrets in a spec with placeholders, if the reader is restricted.
+    pub(crate) fn hide_spec<T: Serialize + DeserializeOwned + Default>(&self, spec: &mut T) {
         if self.is_restricted() {
-            map.values_mut().for_each(|value| *value = "(hidden)".into());
+            secrets::hide(spec);
         }
     }
 
-    /// A set's publisher could change the modes of its files, so nothing in it is hidden from that role.
+    /// A set's publisher could change the modes of its files, so none of them is hidden from that role.
     fn key_for(&self, set: &SetName) -> Option<&[u8; 32]> {
         self.0.as_ref().filter(|(caller, _)| !caller.token.may(&Permission::Publish(set.clone()))).map(|(_, key)| key)
     }
@@ -63,7 +72,8 @@ impl Reader {
         }
     }
 
-    pub(crate) fn set(&self, name: &SetName, set: ConfigSet) -> ConfigSet {
+    pub(crate) fn set(&self, name: &SetName, mut set: ConfigSet) -> ConfigSet {
+        self.hide_spec(&mut set.policy);
         ConfigSet { newest: set.newest.map(|newest| self.version(name, newest)), ..set }
     }
 

@@ -10,10 +10,12 @@ use axum::http::header;
 use axum::response::Response;
 use futures_util::TryStreamExt;
 use leaseward_state::access::OUTPUT_FOLLOWS;
+use leaseward_state::internal::public_reason;
 
 pub(crate) fn hide(response: Response) -> Response {
     let kind = response.headers().get(header::CONTENT_TYPE).map_or(&[][..], |kind| kind.as_bytes());
-    if !kind.starts_with(b"application/json") && !kind.starts_with(b"text/event-stream") {
+    let kinds = ["application/json", "application/problem+json", "text/event-stream"];
+    if !kinds.iter().any(|text| kind.starts_with(text.as_bytes())) {
         return response;
     }
     let (mut head, body) = response.into_parts();
@@ -22,18 +24,20 @@ pub(crate) fn hide(response: Response) -> Response {
     Response::from_parts(head, Body::from_stream(chunks))
 }
 
-/// Ends each JSON string where a program's output begins.
+/// Ends each JSON string where a program's output begins, and drops the arguments that earlier releases quoted.
 pub(crate) fn cut(mut json: &str) -> String {
     let mut redacted = String::with_capacity(json.len());
-    while let Some((before, output)) = json.split_once(OUTPUT_FOLLOWS) {
-        redacted.extend([before, "; its output needs the operator role"]);
+    while let Some((before, rest)) = json.split_once('"') {
         let mut is_escaped = false;
-        let end = output.find(|c| {
+        let end = rest.find(|c| {
             let ends = c == '"' && !is_escaped;
             is_escaped = c == '\\' && !is_escaped;
             ends
         });
-        json = &output[end.unwrap_or(output.len())..];
+        let text = &rest[..end.unwrap_or(rest.len())];
+        let note = if text.contains(OUTPUT_FOLLOWS) { "; its output needs the operator role" } else { "" };
+        redacted.extend([before, "\"", &public_reason(text), note, "\""]);
+        json = rest.get(text.len() + 1..).unwrap_or_default();
     }
     redacted + json
 }
@@ -49,5 +53,7 @@ mod tests {
             let cut = super::cut(&document(&format!("exit 1; output: {output}")));
             assert_eq!(cut, document("exit 1; its output needs the operator role"));
         }
+        let stored = document("mount -t cifs -o password=\"key\" //a/b /c: exit 32");
+        assert_eq!(super::cut(&stored), document("mount (hidden): exit 32"));
     }
 }

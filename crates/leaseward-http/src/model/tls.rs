@@ -13,7 +13,7 @@ pub struct TlsStatus {
     pub revision: Wide,
     /// `off`, `accept`, `prefer` or `require`.
     pub mode: String,
-    /// Whether roles below `operator` are denied server environments, server logs and private config files.
+    /// Whether secrets are hidden from roles below `operator`. It can be false only until an upgrade is finished.
     pub restricts_reads: bool,
     /// The SHA-256 hash of the issuing CA's public key. Absent if the operator issues the certificates.
     pub pin: Option<String>,
@@ -94,7 +94,7 @@ pub struct RotateCa {
 pub struct RequireTls {
     /// Do not wait for plaintext callers. They lose their leases.
     pub force: bool,
-    /// Also deny roles below `operator` server environments, server logs and private config files.
+    /// Ignored.
     pub restrict_reads: bool,
 }
 

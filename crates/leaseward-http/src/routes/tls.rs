@@ -60,7 +60,7 @@ async fn status(api: &Api, state: &ClusterState) -> Status {
     let status = TlsStatus {
         revision: state.revision().into(),
         mode: mode.map_or_else(|| "off".to_owned(), |mode| mode.to_string()),
-        restricts_reads: trust.restricts_reads,
+        restricts_reads: state.restricts_reads(),
         pin: trust.current.as_ref().map(|ca| ca.id.to_string()),
         ca: issued.or_else(|| credentials.map(|credentials| credentials.ca_pem())),
         rotation: trust.is_rotating().then(|| if trust.next.is_some() { "trusting" } else { "reissuing" }.to_owned()),
@@ -163,10 +163,10 @@ async fn require(
         unchanged => unchanged,
     };
 
-    if mode == trust.mode && (trust.restricts_reads || !body.restrict_reads) {
+    if mode == trust.mode {
         return status(&api, &state).await;
     }
-    change(&api, &write, TlsChange::Raise { mode, restrict_reads: body.restrict_reads }).await
+    change(&api, &write, TlsChange::Raise { mode, restrict_reads: true }).await
 }
 
 /// Asks machines to renew their certificates now.

@@ -8,9 +8,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::access::caller::Caller;
-use crate::access::is_trusted;
 use crate::access::reader::Reader;
-use crate::access::source::Source;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
 use crate::model::Identity;
@@ -31,14 +29,9 @@ async fn whoami(
 ) -> Result<At<Json<Identity>>, Fault> {
     let state = api.read(&fresh.or(Consistency::Stale)).await?;
     let caller = request.get::<Caller>();
-    let roles = match (caller, Source::from_extensions(&request).origin()) {
-        (Some(caller), _) => caller.role_names(&state),
-        (None, Some(origin)) if !is_trusted(&api, origin) => vec![Role::Holder(String::new()).to_string()],
-        (None, _) => vec![Role::Admin.to_string()],
-    };
     let identity = Identity {
-        token: caller.map(|caller| caller.name().to_owned()),
-        roles,
+        token: caller.map(|caller| caller.name().to_owned()).filter(|name| !name.is_empty()),
+        roles: caller.map_or_else(|| vec![Role::Admin.to_string()], |caller| caller.role_names(&state)),
         may_read_logs: reader.check_logs().is_ok(),
     };
     Ok(At(state.revision(), Json(identity)))

@@ -25,10 +25,10 @@ use super::model::{Server, ServerList};
 use super::spec::ServerFile;
 use super::standby::{has_pending_check, move_blocker};
 use super::{history, instances, view};
-use crate::desired::Kind;
-use crate::desired::secrets::restored;
 use crate::access::reader::Reader;
 use crate::api::Api;
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{BeginPause, History, Operation, Problem};
 use crate::page::Page;
@@ -445,9 +445,6 @@ fn redact(reader: &Reader, mut server: Server) -> Server {
         // `machine check` would search the placeholder for commands.
         server.spec.env.remove("PATH");
     }
-    if let Some(ocf) = &mut server.spec.ocf {
-        reader.hide_values(&mut ocf.params);
-    }
-    reader.hide_values(&mut server.spec.env);
+    reader.hide_spec(&mut server.spec);
     server
 }

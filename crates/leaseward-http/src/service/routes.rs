@@ -16,10 +16,10 @@ use utoipa_axum::routes;
 use super::model::{Service, ServiceList};
 use super::spec::ServiceFile;
 use super::view;
-use crate::desired::Kind;
-use crate::desired::secrets::restored;
 use crate::access::reader::Reader;
 use crate::api::Api;
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::EventList;
 use crate::page::Page;
@@ -183,6 +183,6 @@ async fn history(
 
 /// Hides the values that may be secrets from a restricted reader.
 fn redact(reader: &Reader, mut service: Service) -> Service {
-    reader.hide_values(&mut service.spec.env);
+    reader.hide_spec(&mut service.spec);
     service
 }

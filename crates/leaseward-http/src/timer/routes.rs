@@ -18,10 +18,10 @@ use utoipa_axum::routes;
 use super::model::{RequestedRun, StoppedRun, Timer, TimerHistory, TimerList};
 use super::spec::TimerFile;
 use super::view;
-use crate::desired::Kind;
-use crate::desired::secrets::restored;
 use crate::access::reader::Reader;
 use crate::api::Api;
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::Time;
 use crate::page::Page;
@@ -267,6 +267,6 @@ async fn change<C: Into<Command>>(
 
 /// Hides the values that may be secrets from a restricted reader.
 fn redact(reader: &Reader, mut timer: Timer) -> Timer {
-    reader.hide_values(&mut timer.spec.env);
+    reader.hide_spec(&mut timer.spec);
     timer
 }

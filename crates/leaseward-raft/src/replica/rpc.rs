@@ -19,6 +19,7 @@ pub(crate) mod polls;
 mod snapshot;
 mod timers;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -54,6 +55,8 @@ pub(crate) struct PeerServer {
     snapshots: Snapshots,
     /// The operator's choice, if there is one.
     trusts_local_users: OnceLock<bool>,
+    /// Whether a node or an agent has connected as another user, without that choice.
+    has_unprivileged_peer: AtomicBool,
     agent_queries: AgentQueries,
     members: Arc<Members>,
     certificates: Arc<Certificates>,
@@ -206,6 +209,7 @@ impl PeerServer {
         Self {
             snapshots,
             trusts_local_users: OnceLock::new(),
+            has_unprivileged_peer: AtomicBool::new(false),
             agent_queries: AgentQueries::default(),
             members,
             certificates,

@@ -35,8 +35,8 @@ fn allowed(name: &str) -> String {
         "Needed" => "n1 n2 m1",
         "Orders" | "Clock" => "n1 n2",
         "NodeHealth" => "n1 n2 m1 m2",
-        // This cluster does not restrict reads.
-        "Names" | "Get" => "n1 n2 READERS",
+        "Names" => "n1 n2 READERS",
+        "Get" => "n1 n2 operator admin",
         "Answered" => "n1 n2 m1 m2",
         "UsesDatabase" => "anonymous n1 n2 m1 m2 metrics READERS",
         "Ping" => "n1 n2 m1 m2 metrics READERS",

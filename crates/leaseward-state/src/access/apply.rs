@@ -67,6 +67,15 @@ impl State {
         let others = roles.iter().filter(|role| key_roles.is_empty() || **role != Role::Viewer).map(Role::to_string);
         [others.collect(), key_roles].concat()
     }
+
+    /// Returns whether secrets are hidden from roles below `operator`, and from other local users. That is always so,
+    /// except in some clusters of earlier releases until their upgrade is finished.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restricts_reads(&self) -> bool {
+        // A node without a feature level has not learned its cluster's yet.
+        !(1..crate::feature::SAFE_DEFAULTS).contains(&self.feature_level()) || self.tls().trust.restricts_reads
+    }
 }
 
 impl KeyRoles {

@@ -65,7 +65,7 @@ impl Poll for MachinePoll {
     }
 
     fn is_unprivileged(&self) -> bool {
-        true
+        false
     }
 
     /// A restarted agent may have seen a newer state than a lagging voter has.

@@ -18,7 +18,7 @@ impl Poll for TeardownPoll {
     }
 
     fn is_unprivileged(&self) -> bool {
-        true
+        false
     }
 
     /// A lagging voter could return a spec that is older than the instance's.

@@ -36,7 +36,7 @@ impl Poll for StandbyPoll {
     }
 
     fn is_unprivileged(&self) -> bool {
-        true
+        false
     }
 
     /// The agent recognizes a lagging voter by the revision in the response.
@@ -63,7 +63,7 @@ impl Poll for PreferencePoll {
     }
 
     fn is_unprivileged(&self) -> bool {
-        true
+        false
     }
 
     fn is_linearizable(&self) -> bool {

@@ -81,7 +81,7 @@ impl Poll for UnitsPoll {
     }
 
     fn is_unprivileged(&self) -> bool {
-        true
+        false
     }
 
     /// The agent recognizes a lagging voter by the revision in the response.

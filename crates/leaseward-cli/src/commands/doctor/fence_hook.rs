@@ -6,6 +6,7 @@ use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::program;
 use leaseward_node::hook::fence::{FenceTarget, fence_check, run_fence_check};
 use leaseward_state::ServerName;
+use leaseward_state::internal::HIDDEN;
 use leaseward_state::server::Hook;
 
 use super::run_with_timeout;
@@ -18,6 +19,16 @@ pub(super) async fn check(server: &str, hook: Hook, machines: Vec<(&str, &str)>,
         return findings;
     }
     let (Some(check), Ok(server)) = (fence_check(&hook), ServerName::new(server)) else { return findings };
+    if hook.argv().iter().any(|argument| argument == HIDDEN) {
+        let fact = "fence: not tested, because the cluster hides its arguments from this caller";
+        findings.push(bad(
+            "hook",
+            State::Warning,
+            fact,
+            "use a token with the role operator, or pass the spec with -f",
+        ));
+        return findings;
+    }
 
     for (machine, address) in machines {
         let outcome = match tempfile::tempdir() {

@@ -12,7 +12,7 @@ use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::{directory, host, program, server};
 use leaseward_node::internal::check_unit;
 use leaseward_state::Code;
-use leaseward_state::internal::InheritedTimeouts;
+use leaseward_state::internal::{HIDDEN, InheritedTimeouts};
 use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
 use leaseward_sync::Owners;
 use rustix::thread::CapabilitySet;
@@ -256,7 +256,8 @@ fn check_set(policy: &SetPolicy, target: Option<PathBuf>) -> Vec<Finding> {
         }
     }
 
-    if policy.check.as_ref().is_some_and(|hook| !hook.command.iter().any(|word| word.contains(TREE))) {
+    if policy.check.as_ref().is_some_and(|hook| !hook.command.iter().any(|word| word.contains(TREE) || word == HIDDEN))
+    {
         findings.push(host::privileges(&format!("a check hook without {TREE}"), CapabilitySet::SYS_ADMIN));
     }
 

@@ -14,12 +14,13 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::publish::is_encrypted;
-use crate::desired::Kind;
-use crate::desired::secrets::restored;
+use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::config::model::{ConfigSet, MemberSync, SyncPhase};
 use crate::config::spec::SetPolicy;
 use crate::config::view;
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::PUBLISH_TRIES;
 use crate::model::{PinView, Resync, SteerRollout, SteerWord, Unpin};
@@ -45,6 +46,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 )]
 async fn get_policy(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Path(set): Path<String>,
     Params(NoParams {}): Params<NoParams>,
@@ -52,7 +54,8 @@ async fn get_policy(
     let set: SetName = name(&set)?;
     let state = api.read(&fresh).await?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
-    let policy = SetPolicy::from_stored(&found.spec, state.set_extension(&set));
+    let mut policy = SetPolicy::from_stored(&found.spec, state.set_extension(&set));
+    reader.hide_spec(&mut policy);
     Ok(At(state.revision(), tagged(StatusCode::OK, found.spec_version, policy)))
 }
 
@@ -138,14 +141,20 @@ pub(crate) async fn check_key_removal(api: &Api, set: &SetName, found: &StoredSe
     Ok(())
 }
 
-async fn change(api: &Api, write: &Write, set: &SetName, command: Command) -> Result<At<Json<ConfigSet>>, Fault> {
+async fn change(
+    api: &Api,
+    reader: &Reader,
+    write: &Write,
+    set: &SetName,
+    command: Command,
+) -> Result<At<Json<ConfigSet>>, Fault> {
     if !matches!(command, Command::SteerRollout { .. }) {
         write.without_version()?;
     }
     let (revision, _) = api.commit_single(write, command).await?;
     let state = api.state_after(revision, "the change")?;
     let found = state.set(set).ok_or_else(|| not_found("config", set))?;
-    Ok(At(revision, Json(view::set(&state, set, found))))
+    Ok(At(revision, Json(reader.set(set, view::set(&state, set, found)))))
 }
 
 fn machine(text: Option<&String>) -> Result<Option<MachineName>, Fault> {
@@ -159,6 +168,7 @@ fn machine(text: Option<&String>) -> Result<Option<MachineName>, Fault> {
 )]
 async fn pin(
     State(api): State<Api>,
+    reader: Reader,
     Path(set): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
@@ -167,7 +177,7 @@ async fn pin(
     let set: SetName = name(&set)?;
     let machine = machine(body.machine.as_ref())?;
     let pin = Pin { version: body.version, by: body.by, why: body.why };
-    change(&api, &write, &set, Command::PinSet { set: set.clone(), machine, pin: Some(pin) }).await
+    change(&api, &reader, &write, &set, Command::PinSet { set: set.clone(), machine, pin: Some(pin) }).await
 }
 
 /// Unpins one member of a set, or all members, so that they follow the newest version.
@@ -177,6 +187,7 @@ async fn pin(
 )]
 async fn unpin(
     State(api): State<Api>,
+    reader: Reader,
     Path(set): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
@@ -184,7 +195,7 @@ async fn unpin(
 ) -> Result<At<Json<ConfigSet>>, Fault> {
     let set: SetName = name(&set)?;
     let machine = machine(body.machine.as_ref())?;
-    change(&api, &write, &set, Command::PinSet { set: set.clone(), machine, pin: None }).await
+    change(&api, &reader, &write, &set, Command::PinSet { set: set.clone(), machine, pin: None }).await
 }
 
 /// Makes members rescan every file of a set, repair drift and retry a rejected version.
@@ -194,6 +205,7 @@ async fn unpin(
 )]
 async fn resync(
     State(api): State<Api>,
+    reader: Reader,
     Path(set): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
@@ -201,7 +213,7 @@ async fn resync(
 ) -> Result<At<Json<ConfigSet>>, Fault> {
     let set: SetName = name(&set)?;
     let machines = body.machines.iter().map(|machine| name(machine)).collect::<Result<Vec<_>, _>>()?;
-    change(&api, &write, &set, Command::Resync { set: set.clone(), machines }).await
+    change(&api, &reader, &write, &set, Command::Resync { set: set.clone(), machines }).await
 }
 
 /// Halts, resumes, aborts or finishes the rollout of a set's newest version.
@@ -213,6 +225,7 @@ async fn resync(
 )]
 async fn steer(
     State(api): State<Api>,
+    reader: Reader,
     Path(set): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
@@ -238,7 +251,7 @@ async fn steer(
         SteerWord::Abort => RolloutAction::Abort,
         SteerWord::Finish => RolloutAction::Finish,
     };
-    change(&api, &write, &set, Command::SteerRollout { set: set.clone(), version, steer, by: body.by }).await
+    change(&api, &reader, &write, &set, Command::SteerRollout { set: set.clone(), version, steer, by: body.by }).await
 }
 
 /// Returns the sync status of one member.

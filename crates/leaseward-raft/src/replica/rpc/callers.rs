@@ -216,8 +216,11 @@ impl PeerServer {
                 };
                 // The caller may have been revoked during the long poll.
                 let principal = self.identify(caller)?;
-                if let (Some(principal), Some((set, version))) = (principal, disclosed_version(&request, &response)) {
-                    self.check_watch(&principal, &set, version).await?;
+                if let Some(program @ Principal::Program(_)) = &principal
+                    && let Some((set, version)) = disclosed_version(&request, &response)
+                    && !self.view.state().grants(program, &Permission::Publish(set.clone()))
+                {
+                    self.check_watch(&set, version).await?;
                 }
                 Ok(response)
             }
@@ -279,7 +282,12 @@ impl PeerServer {
         request = self.attribute(request, credential, || origin.principal(&self.node.settings().name)).await?;
         let reads_secrets =
             matches!(&request, RpcRequest::Poll(poll) if poll.get().is_ok_and(|poll| poll.rules().is_secret()));
+        let watch = matches!(request, RpcRequest::Set { .. } | RpcRequest::Poll(_)) && !self.trusts(origin);
+        let watch = watch.then(|| request.clone());
         let response = Arc::clone(&self).handle(from, request).await;
+        if let Some((set, version)) = watch.and_then(|request| disclosed_version(&request, &response)) {
+            self.check_watch(&set, version).await?;
+        }
         // Checked last, because the first token may be created while the poll waits.
         if reads_secrets && self.view.state().access().is_on() {
             return Err(denied(
@@ -315,20 +323,18 @@ impl PeerServer {
     }
 
     /// Refuses to reveal the manifest of a version with private files, whose digests would give access to them.
-    async fn check_watch(&self, principal: &Principal, set: &SetName, version: VersionOrder) -> Result<(), TlsError> {
-        let state = self.view.state();
-        let is_restricted = state.tls().trust.restricts_reads
-            && matches!(principal, Principal::Program(_))
-            && !state.grants(principal, &Permission::Publish(set.clone()));
-        if !is_restricted {
+    async fn check_watch(&self, set: &SetName, version: VersionOrder) -> Result<(), TlsError> {
+        if !self.view.state().restricts_reads() {
             return Ok(());
         }
         let unknown =
             || TlsError::new(Code::Unavailable, format!("this node cannot read the manifest of config/{set}"));
         let content = self.content.publish_check().and_then(Weak::upgrade).ok_or_else(unknown)?;
         if content.has_private_files(version.manifest).await.ok_or_else(unknown)? {
-            let reason =
-                format!("config/{set} has private files, so watching it needs publisher:{set}, operator or admin");
+            let reason = format!(
+                "config/{set} has private files, so watching it needs publisher:{set}, operator or admin; or without \
+                 TLS, root or the node's user"
+            );
             return Err(denied(reason));
         }
         Ok(())

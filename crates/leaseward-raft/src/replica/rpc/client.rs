@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_state::config::spec::SetSpec;
 use leaseward_state::{Code, Request, Revision, SetName, State};
 use tokio::time::timeout;
 
@@ -15,7 +16,9 @@ use crate::types::NodeInfo;
 fn set_view(state: &State, name: &SetName) -> SetView {
     let Some(set) = state.set(name) else { return SetView::default() };
     let version = set.for_programs().map(|version| VersionOrder { number: version.number, manifest: version.manifest });
-    SetView { revision: set.modified, created: set.created, version, spec: Arc::clone(&set.spec) }
+    // Programs run no hooks, whose arguments may be secrets.
+    let spec = Arc::new(SetSpec { check: None, reload: None, ..SetSpec::clone(&set.spec) });
+    SetView { revision: set.modified, created: set.created, version, spec }
 }
 
 impl PeerServer {

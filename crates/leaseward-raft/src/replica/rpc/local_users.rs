@@ -1,14 +1,18 @@
 //! What the other users of this machine may request.
 //!
 //! Invariant: unless local users are trusted, only root and the node's own user act as a node, an agent or an operator
-//! on the peer port. Any of these roles can make an agent run a command. Other users read, and hold leases that
-//! no agent needs.
+//! on the peer port. Any of these roles can make an agent run a command. Other users read what holds no
+//! secret, and hold leases that no agent needs.
+
+use std::sync::atomic::Ordering;
 
 use leaseward_state::feature::SAFE_AT_CREATION;
-use leaseward_state::{Command, Revision, State};
+use leaseward_state::internal::{NamedPoll, TimerPoll};
+use leaseward_state::{Command, Revision, SessionId, State};
 
 use crate::net::origin::Origin;
 use crate::net::transport::Transport;
+use crate::net::wire::timer::TimerQuery;
 use crate::net::wire::{Hello, RpcRequest};
 use crate::replica::Replica;
 use crate::replica::rpc::PeerServer;
@@ -27,6 +31,14 @@ impl Replica {
         self.parts.server.trusts_local_users()
     }
 
+    /// Returns whether finishing the upgrade would lock out a node or an agent that connects as another user.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn upgrade_locks_out_peer(&self) -> bool {
+        let server = &self.parts.server;
+        server.has_unprivileged_peer.load(Ordering::Relaxed) && server.trusts_local_users() && !self.requires_tls()
+    }
+
     /// Returns whether connections may leave this machine.
     #[must_use]
     pub fn transport(&self) -> Transport {
@@ -35,21 +47,33 @@ impl Replica {
 }
 
 impl PeerServer {
+    fn chosen_trust(&self) -> Option<bool> {
+        let is_open = self.node.settings().transport == Transport::PlainAnywhere;
+        is_open.then_some(true).or(self.trusts_local_users.get().copied())
+    }
+
     fn trusts_local_users(&self) -> bool {
-        let by_default = || {
+        self.chosen_trust().unwrap_or_else(|| {
             let published = self.view.published();
             let state = &published.borrow().state;
             // Before its first entry a node cannot know the age of its cluster.
             let may_be_new = state.revision() == Revision(0) && self.node.settings().feature_level >= SAFE_AT_CREATION;
             !may_be_new && !state.has_safe_defaults()
-        };
-        self.node.settings().transport == Transport::PlainAnywhere
-            || self.trusts_local_users.get().copied().unwrap_or_else(by_default)
+        })
+    }
+
+    /// Returns whether a plaintext connection may send every request.
+    pub(super) fn trusts(&self, origin: &Origin) -> bool {
+        self.trusts_local_users() || origin.is_privileged()
     }
 
     /// Returns why a connection may not send this hello, or this request.
     pub(crate) fn forbids(&self, origin: &Origin, hello: &Hello, request: Option<&RpcRequest>) -> Option<String> {
-        if self.trusts_local_users() || origin.is_privileged() {
+        if self.trusts(origin) {
+            let is_peer = hello.node.is_some() || matches!(request, Some(RpcRequest::View { .. }));
+            if is_peer && self.chosen_trust().is_none() && !origin.is_privileged() {
+                self.has_unprivileged_peer.store(true, Ordering::Relaxed);
+            }
             return None;
         }
         let is_allowed =
@@ -59,6 +83,8 @@ impl PeerServer {
 }
 
 fn is_unprivileged(state: &State, request: &RpcRequest) -> bool {
+    // An agent's runs come with their commands. Session IDs are guessable, so the session must already exist.
+    let is_program = |id: SessionId| state.session(id).is_some() && state.session_machine(id).is_none();
     match request {
         RpcRequest::Propose(proposal) => {
             state.is_of_lease_holders(&proposal.command) && !state.disturbs_agents(&proposal.command)
@@ -66,13 +92,17 @@ fn is_unprivileged(state: &State, request: &RpcRequest) -> bool {
         RpcRequest::Renew(renewals) => renewals.iter().map(|renewal| renewal.session).all(|session| {
             state.session_machine(session).is_none() && !state.disturbs_agents(&Command::EndSession { session })
         }),
-        RpcRequest::Poll(poll) => poll.get().ok().is_none_or(|poll| poll.rules().is_unprivileged()),
+        RpcRequest::Poll(poll) => poll.get().ok().is_none_or(|poll| match &poll {
+            NamedPoll::Timer(TimerPoll(session, _)) => is_program(*session),
+            other => other.rules().is_unprivileged(),
+        }),
+        RpcRequest::Timers(TimerQuery::Orders(session, _)) => is_program(*session),
+        RpcRequest::Timers(TimerQuery::Get(_)) => !state.restricts_reads(),
         RpcRequest::Ping
         | RpcRequest::Status
         | RpcRequest::Full
-        | RpcRequest::Timers(_)
+        | RpcRequest::Timers(TimerQuery::Names | TimerQuery::Needed(_) | TimerQuery::Clock)
         | RpcRequest::ReadPoint
-        | RpcRequest::View { .. }
         | RpcRequest::Drained { .. }
         | RpcRequest::Set { .. }
         | RpcRequest::Lease { .. }

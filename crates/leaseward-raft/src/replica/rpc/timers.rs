@@ -17,7 +17,7 @@ pub(super) fn permits(state: &State, principal: &Principal, query: &TimerQuery) 
         TimerQuery::Needed(machine) => matches!(principal, Principal::Member(own) if own == machine),
         TimerQuery::Orders(session, known) => TimerPoll(*session, *known).permits(state, principal),
         // A spec's environment and a run's output may contain secrets.
-        TimerQuery::Get(_) if state.tls().trust.restricts_reads => state.grants(principal, &Permission::Operate),
+        TimerQuery::Get(_) if state.restricts_reads() => state.grants(principal, &Permission::Operate),
         TimerQuery::Get(_) | TimerQuery::Names => state.grants(principal, &Permission::Look),
         TimerQuery::Clock => false,
     }
