@@ -16,7 +16,7 @@ use reqwest::{Method, RequestBuilder};
 use serde_json::json;
 
 /// Runs `work` on a thread whose sockets belong to an unprivileged user.
-fn as_other_user(work: impl AsyncFnOnce() + Send) {
+pub(crate) fn as_other_user(work: impl AsyncFnOnce() + Send) {
     if !owns_machine() {
         return left_out!("acting as another user needs root");
     }

@@ -69,6 +69,7 @@ mod replay;
 mod request_memory;
 mod run;
 mod scenario;
+mod secrets;
 mod server_actions;
 mod server_operations;
 mod service_migration;
