@@ -14,6 +14,7 @@ use std::time::Duration;
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::internal::Hosting;
 use leaseward_raft::runtime::BoxedFuture;
+use leaseward_raft::runtime::private::restrict_dir;
 use leaseward_raft::{Replica, Settings, Start, StartError, StartOptions};
 use leaseward_state::Code;
 use leaseward_sync::BlobStore;
@@ -73,11 +74,13 @@ impl Voter {
             let store = open_store(&settings.data.join("blobs"))?;
             let settings_data = settings.data.clone();
             let replica = Replica::start_with(settings, start, options).await.map_err(|error| start_error(&error))?;
-            let fences = settings_data.join(FENCE_DIR);
-            std::fs::create_dir_all(&fences).map_err(|error| Error::Start {
-                code: Code::Io.into(),
-                why: format!("cannot create {}: {error}", fences.display()),
-            })?;
+            // They hold private config files, and the output of hooks.
+            for dir in ["blobs", FENCE_DIR].map(|name| settings_data.join(name)) {
+                restrict_dir(&dir, 0o700).map_err(|error| Error::Start {
+                    code: Code::Io.into(),
+                    why: format!("cannot create or protect {}: {error}", dir.display()),
+                })?;
+            }
 
             let content = QuorumContent::new(replica.clone(), store).keeping(content_kept);
             let shared = Arc::new(content.clone());

@@ -21,7 +21,7 @@ pub(super) fn prepare(config: &AgentConfig) -> Result<()> {
     for (dir, mode) in [
         (data, 0o755),
         (&config.config_dir, if_own(&config.config_dir, 0o755)),
-        (&config.log_dir, if_own(&config.log_dir, 0o750)),
+        (&config.log_dir, if_own(&config.log_dir, 0o700)),
         (&config.run_dir, 0o700),
         (&sync, 0o700),
     ] {

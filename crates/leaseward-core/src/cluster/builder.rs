@@ -401,7 +401,6 @@ impl Builder {
             let name = self.certified_name()?;
             let addresses = self.peers.clone();
             let role = Some(MachineRole::Voter);
-            security::protect_data(data)?;
             Applicant { addresses, token: token.parse()?, name, role }.enrol(&files).await?;
             tls.reload().await?;
             return Ok(Some(tls));

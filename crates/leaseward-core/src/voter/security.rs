@@ -3,10 +3,10 @@
 //!
 //! Invariant: the admin token is saved before it is committed, so a cluster never requires a token that was lost.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -34,9 +34,6 @@ use crate::limits::WRITE_WITHIN;
 
 /// The default lifetime of a join token.
 pub const JOIN_TOKEN_TTL: Duration = Duration::from_secs(3_600);
-
-/// The parts of a secured node's data directory that other users must not read.
-pub const PRIVATE_DIRS: [&str; 5] = ["wal", "state", "snapshots", "blobs", "fence"];
 
 /// Makes administrative changes as the user that runs the node.
 pub struct Administrator {
@@ -210,7 +207,6 @@ pub(super) async fn create_cluster(mut settings: Settings, tls: Tls, database: O
     let files = tls.with_files(|files| Ok(files.clone())).await?;
     let data = settings.data.clone();
     let ca = choose_ca(&data, &files).await?;
-    protect_data(&data)?;
     files.pending_key()?;
 
     (settings.listen, settings.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), WRITE_WITHIN);
@@ -234,13 +230,4 @@ fn save_token(path: &Path, token: &str) -> std::io::Result<()> {
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     writeln!(file, "{token}")?;
     file.sync_all()
-}
-
-/// Restricts [`PRIVATE_DIRS`] to the user that runs the node.
-pub(crate) fn protect_data(data: &Path) -> Result<()> {
-    PRIVATE_DIRS.iter().map(|part| data.join(part)).try_for_each(|dir| {
-        fs::create_dir_all(&dir)
-            .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o700)))
-            .map_err(|error| file_error(&dir, &error))
-    })
 }

@@ -24,6 +24,7 @@ mod validate;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU32;
@@ -89,7 +90,9 @@ impl BlobStore {
     }
 
     fn load(dir: &Path, durable: bool) -> Result<Self> {
-        std::fs::create_dir_all(dir).map_err(at("create directory", dir))?;
+        // Blobs hold the content of private files.
+        dir.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(at("create directory", dir))?;
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(at("create directory", dir))?;
         let root = Dir::open(dir)?;
         let mut index = Index::default();
         let mut last = 0;

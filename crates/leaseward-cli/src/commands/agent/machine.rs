@@ -16,8 +16,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::info;
 
+use super::ports;
 use super::voter::{LocalVoter, Phase};
-use super::{credentials, ports};
 use crate::output::diagnostic::Diagnostic;
 use crate::settings::Settings;
 use crate::settings::agent::agent_config;
@@ -69,11 +69,7 @@ pub(super) async fn open(
     background_tasks.spawn(address_book.keep(client.clone(), balancer, own_node));
     match voter {
         Some(voter) => background_tasks.spawn(renew_certificate_while_down(voter.phase.clone(), client, tls.clone())),
-        None => {
-            let (settings, own) = (settings.clone(), tls.clone());
-            background_tasks.spawn_blocking(move || credentials::protect_if_enrolled(&settings, &own));
-            background_tasks.spawn(enrolment::keep_current(client, tls.clone()))
-        }
+        None => background_tasks.spawn(enrolment::keep_current(client, tls.clone())),
     };
     Ok(Machine { agent, adopted, has_peers, background_tasks })
 }

@@ -16,8 +16,8 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{Phase, Shared, has_identity};
+use crate::commands::agent::founding;
 use crate::commands::agent::ports::{Listeners, Ports};
-use crate::commands::agent::{credentials, founding};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::queue;
 
@@ -105,7 +105,6 @@ impl Run {
         if let Some(trust) = settings.access.trust_local_users {
             voter.replica().trust_local_users(trust);
         }
-        credentials::protect_if_enrolled(settings, tls);
         Ok(voter)
     }
 
