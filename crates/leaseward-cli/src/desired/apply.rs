@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use leaseward_http::internal::{ApplyPlan, ApplyProgress, ApplySpecs, Kind, ServerList, ServiceList, Spec, SpecChange};
 use leaseward_http::model::{Problem, Wide, toml_file};
-use leaseward_state::internal::HIDDEN;
 use leaseward_state::Code;
+use leaseward_state::internal::HIDDEN;
 use leaseward_state::text::counted;
 use reqwest::Method;
 use serde_json::json;

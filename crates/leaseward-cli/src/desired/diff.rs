@@ -56,8 +56,9 @@ impl Difference {
                 .collect());
         }
         let (old, new) = (self.live.as_ref().map(|live| &live.spec), self.file.as_ref().map(|file| &file.spec));
-        let [old, new] =
-            Spec::masked_versions(old, new).map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
+        let written = self.file.as_ref().and_then(|file| Spec::parse(self.kind, &file.text).ok());
+        let [old, new] = Spec::masked_versions(old, new, written.as_ref())
+            .map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
         Ok(crate::output::line_diff(&old, &new).unified_diff().to_string())
     }
 }

@@ -109,7 +109,7 @@ fn update(name: &str, live: &Spec, old: Option<String>, with_secrets: bool) -> R
     let text = file_text(name, live)?;
     let old = old.filter(|old| with_secrets || !old.contains(SECRETS_HEADER.trim_end()));
     let old = old.and_then(|old| Spec::parse(live.kind(), &old).ok());
-    let meant = old.as_ref().and_then(|old| old.restored(Some(live).filter(|_| !with_secrets)).ok());
+    let meant = old.as_ref().and_then(|old| old.restored((!with_secrets).then_some(live)).ok());
     if meant.is_some_and(|old| old.to_file(old.name().unwrap_or(name)).is_ok_and(|old| old == text)) {
         return Ok(Action::Keep);
     }

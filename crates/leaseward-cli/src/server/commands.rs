@@ -187,7 +187,8 @@ fn local_logs(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
 
 /// Shows each key that a file would change. Exits with 1 if there is one.
 async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
-    let (name, spec, existing) = open_for_cluster(session, file).await?;
+    let (name, file_spec) = open(file)?;
+    let (spec, existing) = with_stored_values(session, file, &name, &file_spec).await?;
     let (desired, added) = spec.to_stored().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
     let new = Spec::Server(ServerFile::from_stored(&name, &desired, Some(&added)));
     let mut old = existing.map(|server| Spec::Server(server.spec));
@@ -206,7 +207,8 @@ async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
     let stored = old.as_ref().map(|old| without_stored_defaults(old, &written));
     let old = stored.filter(|stored| json(stored) == json(&new)).or(old);
 
-    let [old, new] = mask_secrets([old, Some(new)].map(|spec| serde_json::to_value(spec).unwrap_or_default()));
+    let versions = [old, Some(new)].map(|spec| serde_json::to_value(spec).unwrap_or_default());
+    let [old, new] = mask_secrets(versions, Some(&Spec::Server(file_spec)));
     let keys: BTreeSet<_> =
         [&old, &new].iter().filter_map(|spec| spec.as_object()).flat_map(|spec| spec.keys()).collect();
     let changed = keys.into_iter().filter(|key| old.get(key) != new.get(key));
@@ -275,7 +277,8 @@ pub(crate) async fn wait_until_running(
 
 /// Returns the servers that it has started or moved, or found running.
 async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String>, Diagnostic> {
-    let (name, spec, existing) = open_for_cluster(session, file).await?;
+    let (name, spec) = open(file)?;
+    let (spec, existing) = with_stored_values(session, file, &name, &spec).await?;
     if let Ok(stored) = spec.to_spec() {
         warn_about_spec(session, &name, &stored, spec.unit.is_some()).await;
     }
@@ -382,13 +385,17 @@ fn is_restarted(server: &Server, new: &ServerFile) -> bool {
     (server.pid.is_some() || has_instances) && !is_equivalent
 }
 
-/// As [`open`], with the cluster's values in place of placeholders. Also returns the server, if it exists.
-async fn open_for_cluster(session: &Session, file: &Path) -> Result<(String, ServerFile, Option<Server>), Diagnostic> {
-    let (name, spec) = open(file)?;
-    let existing = not_found_as_none(get(session, &name).await)?;
+/// Returns a file's spec with the cluster's values in place of its placeholders, and the server if it exists.
+async fn with_stored_values(
+    session: &Session,
+    file: &Path,
+    name: &str,
+    spec: &ServerFile,
+) -> Result<(ServerFile, Option<Server>), Diagnostic> {
+    let existing = not_found_as_none(get(session, name).await)?;
     let live = existing.as_ref().map(|server| Spec::Server(server.spec.clone()));
-    match spec_secrets::restored(&spec_file::origin(file), &Spec::Server(spec), live.as_ref())? {
-        Spec::Server(spec) => Ok((name, spec, existing)),
+    match spec_secrets::restored(&spec_file::origin(file), &Spec::Server(spec.clone()), live.as_ref())? {
+        Spec::Server(spec) => Ok((spec, existing)),
         _ => unreachable!("a spec keeps its kind"),
     }
 }

@@ -157,14 +157,35 @@ fn export_returns_the_folder_that_was_applied() {
     voter.run("maintenance on -m test", 0);
     assert_eq!(voter.run("export --to out --dry-run -o name", 0).lines().count(), samples().count());
     assert!(!out.exists());
-    voter.run("export --to out", 0);
+    voter.run("export --to out --with-secrets", 0);
     for (kind, name, text) in samples() {
-        assert_eq!(read_private(&out.join(kind.path(&name))), local(text));
+        let header = "# Exported with its secrets. Do not commit this file.\n";
+        assert_eq!(read_private(&out.join(kind.path(&name))).trim_start_matches(header), local(text));
         let noun = kind.to_string().replace("set", "config").replace("receiver", "notify");
         assert_eq!(voter.run(&format!("{noun} get {name} -o toml"), 0), local(text));
     }
     voter.run("diff -f out", 0);
     voter.run("timer rm a --yes -o toml", 2);
+
+    // An export for Git replaces the secrets, and every way to apply it keeps them.
+    voter.run("export --to out", 0);
+    voter.run("diff -f out", 0);
+    for (kind, name, text) in samples().filter(|(kind, ..)| *kind != Kind::Policy) {
+        let hidden = Spec::parse(kind, &local(text)).unwrap().to_file_without_secrets(&name, None).unwrap();
+        assert_eq!(read_private(&out.join(kind.path(&name))), hidden);
+        let apply = match kind {
+            Kind::Set => format!("config policy {name}"),
+            Kind::Server => "server apply --no-wait --force".to_owned(),
+            _ => format!("{kind} apply").replace("receiver", "notify"),
+        };
+        voter.run(&format!("{apply} -f out/{}", kind.path(&name).display()), 0);
+    }
+    voter.run("diff -f in", 0);
+    put(&out, "timers/new.toml", "every = '1h'\ncommand = ['dump', '(hidden)']");
+    for line in ["diff -f out", "apply -f out --yes", "timer apply -f out/timers/new.toml"] {
+        assert!(stderr(&command(voter.home.path(), line).output().unwrap()).contains("--with-secrets"), "{line}");
+    }
+    fs::remove_file(out.join("timers/new.toml")).unwrap();
 
     let (commented, stale) = ("# Hourly.\nevery = '60m'\n", "timers/old/job.toml");
     let others = ["README.md", "other.toml", "servers/notes.txt", "servers/.draft.toml"];
@@ -181,7 +202,7 @@ fn export_returns_the_folder_that_was_applied() {
 }
 
 #[test]
-fn export_writes_no_placeholder_for_a_hidden_value() {
+fn export_needs_a_role_that_reads_whole_specs() {
     let fake = Fake::start(|_, _| ok(&json!({ "roles": ["reader"], "may_read_logs": false })));
     for line in ["export --to out", "server get a -o toml", "service get a -o toml", "timer get a -o toml"] {
         let output = fake.run_with_timeout(&line.split(' ').collect::<Vec<_>>());

@@ -91,10 +91,8 @@ impl Field<'_> {
             Rule::Whole => each(|_| HIDDEN.to_owned()),
             Rule::Arguments => {
                 let Some((program, arguments)) = texts.split_at_checked(1) else { return Vec::new() };
-                let name = program_name(program);
-                let shown = if name == program[0] { name.to_owned() } else { format!("{name} {HIDDEN}") };
                 let arguments = (!arguments.is_empty()).then(|| Part::new(HIDDEN, arguments));
-                [Part::new(shown, program)].into_iter().chain(arguments).collect()
+                [Part::new(program_name(program), program)].into_iter().chain(arguments).collect()
             }
             Rule::OptionValues => {
                 each(|it| it.split_once('=').map_or_else(|| it.to_owned(), |(name, _)| format!("{name}={HIDDEN}")))
@@ -126,11 +124,15 @@ impl Field<'_> {
 /// Returns the keys that may hold secrets, by their dotted names, such as `env.PASSWORD`.
 fn fields(spec: &mut Value) -> BTreeMap<String, Field<'_>> {
     fn collect<'a>(path: &[&str], value: &'a mut Value, all: &mut BTreeMap<String, Field<'a>>) {
-        match (rule_at(path), value) {
-            (_, Value::Object(table)) => {
+        if let Some(rule) = rule_at(path).filter(|_| !value.is_object() && !value.is_null()) {
+            all.insert(path.join("."), Field { rule, value });
+            return;
+        }
+        match value {
+            Value::Object(table) => {
                 table.iter_mut().for_each(|(key, value)| collect(&[path, &[key.as_str()]].concat(), value, all));
             }
-            (None, Value::Array(mounts)) if path == ["mounts"] => {
+            Value::Array(mounts) if path == ["mounts"] => {
                 for mount in mounts {
                     let mut at = mount["at"].as_str().unwrap_or_default().to_owned();
                     // Mounts can be stacked.
@@ -140,7 +142,6 @@ fn fields(spec: &mut Value) -> BTreeMap<String, Field<'_>> {
                     collect(&["mounts", &at], mount, all);
                 }
             }
-            (Some(rule), value) if !value.is_null() => drop(all.insert(path.join("."), Field { rule, value })),
             _ => {}
         }
     }
@@ -256,9 +257,13 @@ impl Spec {
     ///
     /// # Errors
     /// As [`Self::canonical`].
-    pub fn masked_versions(old: Option<&Self>, new: Option<&Self>) -> Result<[String; 2], Box<Problem>> {
+    pub fn masked_versions(
+        old: Option<&Self>,
+        new: Option<&Self>,
+        written: Option<&Self>,
+    ) -> Result<[String; 2], Box<Problem>> {
         let keys = |spec: Option<&Self>| spec.map_or(Ok(Value::Null), Self::canonical_keys);
-        let masked = mask_secrets([keys(old)?, keys(new)?]);
+        let masked = mask_secrets([keys(old)?, keys(new)?], written);
         Ok(masked.map(|keys| if keys.is_null() { String::new() } else { tidy::toml(&keys) }))
     }
 }
@@ -295,12 +300,16 @@ pub fn assume_hidden_values(live: &mut Spec, file: &Spec, changed: &[String]) {
     }
 }
 
-/// Hides the secrets in the keys of an old and a new spec, so that a diff shows only which have changed.
+/// Hides the secrets in the keys of an old and a new spec, so that a diff shows only which have changed. A command
+/// stays readable if the file, which is `written`, spells it out.
 #[must_use]
-pub fn mask_secrets(mut versions: [Value; 2]) -> [Value; 2] {
-    let before = parts_of(versions[0].clone());
+pub fn mask_secrets(mut versions: [Value; 2], written: Option<&Spec>) -> [Value; 2] {
+    let (before, written) = (parts_of(versions[0].clone()), parts_of(keys_of(&written)));
     for (key, mut field) in versions.iter_mut().flat_map(fields) {
         let (old, parts) = (before.get(&key).map_or(&[][..], Vec::as_slice), field.parts());
+        if matches!(field.rule, Rule::Arguments) && written.get(&key) == Some(&parts) {
+            continue;
+        }
         // If nothing else shows that the value has changed, as after a change of order, each placeholder does.
         let is_reordered = old != parts && parts.len() == old.len() && parts.iter().all(|part| old.contains(part));
         field.set(parts.iter().map(|part| {

@@ -7,11 +7,11 @@ use leaseward_state::{Code, Command, Reply, server};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::desired::Kind;
-use crate::desired::secrets::restored;
 use crate::api::Api;
 use crate::config::routes::publish::prepare;
 use crate::content::Base;
+use crate::desired::Kind;
+use crate::desired::secrets::restored;
 use crate::extract::{Body, NoParams, Params, Write, digest, name};
 use crate::model::transaction::{Change, Transaction};
 use crate::model::{Condition, Duration, Outcome, TransactionResult, Wanted};
@@ -68,8 +68,8 @@ fn condition(condition: &Condition) -> Result<command::Condition, Fault> {
 async fn command(api: &Api, state: &leaseward_state::State, operation: Change) -> Result<Command, Fault> {
     Ok(match operation {
         Change::PutServer { server, spec, if_version } => {
+            let (spec, extension) = restored(state, Kind::Server, &server, *spec)?.to_stored()?;
             let server = name(&server)?;
-            let (spec, extension) = restored(state, Kind::Server, server.as_str(), spec)?.to_stored()?;
             let stored = state.server_extension(&server);
             Command::PutServer { server, spec: spec.into(), if_version }
                 .extended(extension.at_level(state.feature_level()), stored)

@@ -27,7 +27,8 @@ const SPECS: [(Kind, &str); 7] = [
 ];
 
 fn parse(kind: Kind, text: &str) -> Spec {
-    Spec::parse(kind, &text.replace("CMD", "['/bin/db', '-p', 'hunter2']")).unwrap_or_else(|it| panic!("{text}: {it:?}"))
+    Spec::parse(kind, &text.replace("CMD", "['/bin/db', '-p', 'hunter2']"))
+        .unwrap_or_else(|it| panic!("{text}: {it:?}"))
 }
 
 fn exported(spec: &Spec) -> String {
@@ -65,7 +66,9 @@ fn placeholder_survives_edits_beside_it_but_not_in_it() {
     assert_eq!(file.mounts[0].options, ["rw", "noatime", "password=hunter2"]);
     let Ok(Spec::Server(file)) = edited("\"/bin/db\"", "\"/bin/db2\", \"-v\"") else { panic!() };
     assert_eq!(file.command, ["/bin/db2", "-v", "-p", MARK]);
-    for (old, new, key) in [("@host", "@other", "`check.url`"), ("env.A", "env.B", "`env.B`"), ("\"/a\"", "\"/b\"", "`mounts./b")] {
+    for (old, new, key) in
+        [("@host", "@other", "`check.url`"), ("env.A", "env.B", "`env.B`"), ("\"/a\"", "\"/b\"", "`mounts./b")]
+    {
         assert!(edited(old, new).unwrap_err().detail.starts_with(key));
     }
 
@@ -83,12 +86,19 @@ fn export_keeps_only_the_values_that_the_file_spells_out() {
 }
 
 #[test]
+fn diff_shows_the_command_of_the_file_but_not_that_of_the_cluster() {
+    let [old, new] = ["command = CMD", "command = ['/bin/db', '--port', '80']"].map(|text| parse(Kind::Server, text));
+    let [before, after] = Spec::masked_versions(Some(&old), Some(&new), Some(&new)).unwrap();
+    assert!(!before.contains(MARK) && after.contains("--port"), "{before}{after}");
+}
+
+#[test]
 fn diff_shows_that_a_secret_has_changed_but_not_how() {
     for (kind, text) in SPECS {
         let old = parse(kind, text);
         let new = parse(kind, &old.canonical().unwrap().replace(MARK, "hunter22"));
-        let [before, after] = Spec::masked_versions(Some(&old), Some(&new)).unwrap();
+        let [before, after] = Spec::masked_versions(Some(&old), Some(&new), None).unwrap();
         assert!(!before.contains(MARK) && !after.contains(MARK) && after.contains("(hidden, changed)"), "{after}");
-        assert_eq!(Spec::masked_versions(Some(&old), Some(&old)).unwrap(), [before.clone(), before]);
+        assert_eq!(Spec::masked_versions(Some(&old), Some(&old), None).unwrap(), [before.clone(), before]);
     }
 }
