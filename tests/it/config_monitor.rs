@@ -48,7 +48,7 @@ async fn hanging_check_is_shown_with_its_duration_and_times_out() {
     let running_step = async |lab: &Lab| Some(member(lab, "app").await?["running"]["what"].as_str()?.to_owned());
     lab.until("the running step is reported", running_step, "check".into()).await;
     let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
-    assert!(monitor.contains("checking v1 for ") && monitor.contains("(timeout 50m): sh -c test"), "{monitor}");
+    assert!(monitor.contains("checking v1 for ") && monitor.contains("(timeout 50m): sh"), "{monitor}");
     let (_, explained, _) = lab.run(&["explain", "config/app"]);
     assert!(explained.contains("running the check of v1 for ") && explained.contains("timeout 50m"), "{explained}");
     // The watch shows progress although there is no event. A long poll for events would wait for half a minute.

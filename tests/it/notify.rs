@@ -2,6 +2,7 @@
 
 mod delivery;
 mod problems;
+mod secrets;
 
 use std::fs;
 use std::net::TcpStream;

@@ -156,7 +156,8 @@ async fn failed_check_or_activate_is_deactivated_and_moves_the_service() {
     let hosts = fixture.host_tokens();
     fixture.write("check-a", "echo stalled; exit 1");
     let token = fixture.active_on("b", 0).await;
-    fixture.until("service history queue", "health check failed: sh: exit 1; output: stalled").await;
+    fixture.until("service history queue", "health check failed: sh: exit 1").await;
+    fixture.until("explain service/queue", "health check failed: sh: exit 1; output: stalled").await;
     fixture.write("activate-a", "sleep 0.1; exit 3");
     let error = fixture.run("service move queue --to a").unwrap_err();
     assert!(error.contains("LW0380") && error.contains("activate failed: sh: exit 3"), "{error}");

@@ -27,6 +27,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use leaseward_os::internal::{Account, clean_command, spawn_blocking};
+use leaseward_state::internal::program_name;
 use leaseward_state::server::{Hook, HookStep};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -131,7 +132,7 @@ impl StandaloneHook<'_> {
         environment.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());
         let program = Program {
             step,
-            label: argv.first().cloned().unwrap_or_default(),
+            label: program_name(&argv),
             argv,
             environment,
             directory: "/".to_owned(),
@@ -236,7 +237,7 @@ impl Program {
                 let is_misconfigured =
                     matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::PermissionDenied);
                 let outcome = if is_misconfigured { HookOutcome::WrongHere } else { HookOutcome::Transient };
-                return fail(outcome, format!("run {}: {error}", self.argv.first().map_or("", String::as_str)));
+                return fail(outcome, format!("run {}: {error}", program_name(&self.argv)));
             }
         };
 

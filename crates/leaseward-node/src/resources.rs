@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::internal::spawn_blocking;
+use leaseward_state::internal::{program_name, without_credentials};
 use leaseward_state::server::{Hook, HookStep, ServerKind, ServerSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
@@ -341,7 +342,6 @@ impl ServerResources {
         let Some(hook) = self.hook(step) else { return Ok(false) };
         let mut argv = hook.argv().to_vec();
         argv.push(step.name().to_owned());
-        let label = argv.first().cloned().unwrap_or_default();
 
         let changes_mounts = matches!(step, HookStep::Mount | HookStep::Unmount);
         // A hook that runs inside a mount would keep it busy, and before the mount that directory does not exist.
@@ -353,7 +353,6 @@ impl ServerResources {
         let reads_file =
             matches!(step, HookStep::PreStart | HookStep::PostStart | HookStep::PreStop | HookStep::PostStop);
         let program = Program {
-            label,
             directory,
             environment: self.environment(step, until),
             timeout: Duration::from_millis(hook.timeout_ms),
@@ -367,14 +366,16 @@ impl ServerResources {
         Ok(true)
     }
 
-    /// Runs a system program as if it were the hook of a step.
+    /// Runs `mount` or `umount` as if it were the hook of a step. Its last argument is the mount point, and the only one
+    /// that an error names: the options and the source can hold a password.
     async fn run_builtin(
         &self,
         step: HookStep,
         argv: Vec<String>,
         until: Option<&DeadlineWatch>,
     ) -> Result<(), Failure> {
-        self.run(self.builtin(step, argv, until), until).await
+        let label = format!("{} {}", program_name(&argv), argv.last().map_or("", String::as_str));
+        self.run(Program { label, ..self.builtin(step, argv, until) }, until).await
     }
 
     fn builtin(&self, step: HookStep, argv: Vec<String>, until: Option<&DeadlineWatch>) -> Program {
@@ -383,7 +384,7 @@ impl ServerResources {
         environment.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
         Program {
             step,
-            label: argv.join(" "),
+            label: program_name(&argv),
             argv,
             environment,
             directory: "/".to_owned(),
@@ -496,7 +497,11 @@ pub(crate) fn check(spec: &ServerSpec) -> Result<(), String> {
     let absolute = |path: &str| path.starts_with('/') && path.len() > 1;
     for mount in &spec.mounts {
         if !absolute(&mount.at) || mount.device.is_empty() {
-            return Err(format!("mount `{}` at `{}` needs a device and an absolute path", mount.device, mount.at));
+            return Err(format!(
+                "mount `{}` at `{}` needs a device and an absolute path",
+                without_credentials(&mount.device),
+                mount.at
+            ));
         }
     }
     if spec.state_file.as_deref().is_some_and(|path| !absolute(path)) {

@@ -47,13 +47,14 @@ async fn a_failed_daemon_start_names_its_cause() {
     let slow = "type = 'forking'\nstart_timeout = '1s'";
     for (name, keys, script, cause) in [
         ("a", "", "setsid sleep 600 &", "set `type = \"forking\"`"),
-        ("b", "type = 'forking'", "echo no licence; exit 3", "failed with exit 3; output: no licence"),
+        ("b", "type = 'forking'", "echo no licence; exit 3", "failed with exit 3"),
         ("c", "type = 'forking'", "true", "left no daemon running"),
         ("d", slow, "exec sleep 600", "waiting for the command to exit"),
         ("e", "type = 'forking'\nstart_timeout = '10s'\npid_file = '/no/pid'", "sleep 600 &", "for /no/pid to name"),
     ] {
         apply_until(&site, name, &format!("{ONE_TRY}\n{keys}\ncommand = ['sh', '-c', '{script}']"), cause).await;
     }
+    site.works("leaseward explain server/b | grep 'exit 3; output: no licence'");
 }
 
 #[tokio::test]

@@ -50,8 +50,7 @@ async fn a_failed_post_start_is_named() {
     let site = site().await;
     let hook = "hooks.post_start.command = ['/bin/sh', '-c', 'until [ -e up ]; do sleep 0.1; done; echo why; exit 1']";
     apply_until(&site, "s", &format!("{TRAPS}\n{hook}"), "restarted in place: post_start: /bin/sh: exit 1").await;
-    event(&site, "s", "output: why").await;
-    site.works("grep -x term steps; leaseward explain server/s | grep post_start");
+    site.works("grep -x term steps; leaseward explain server/s | grep 'post_start.*output: why'");
 }
 
 /// A program that needs a moment after its signal, behind a script that does not forward it.

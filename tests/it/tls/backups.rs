@@ -46,7 +46,7 @@ async fn failures_of_backups_and_copies_are_problems_until_they_are_repaired() {
     site.works("mkdir disk 'disk/a b'");
     site.until("leaseward status | grep 'cannot include the CA: cannot read'").await;
     site.until(&has_problem("backup_not_copied")).await;
-    site.works("! leaseward status -o json | grep hunter2; grep hunter2 log/n1");
+    site.works("test $(leaseward status -o json | cat - log/n1 | grep -c hunter2) = 0; leaseward backup ls 2>&1 | grep hunter2");
 
     site.works(&format!("{PASSPHRASE}; mkdir copies"));
     // Each backup derives a key from the passphrase, which takes long on a busy machine. So each has its own deadline.

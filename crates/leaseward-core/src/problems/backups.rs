@@ -53,7 +53,7 @@ fn report_problems(name: &str, report: &BackupReport, now_ms: u64) -> Vec<Proble
         ));
     }
     if let Some(reason) = &report.copy_failure {
-        let text = format!("node {name} cannot copy its backups with `backup.copy`: {reason}; its log has the output");
+        let text = format!("node {name} cannot copy its backups with `backup.copy`: {reason}");
         problems.push(kinds::BACKUP_NOT_COPIED.of("node", name, text));
     }
     problems.into_iter().map(|problem| problem.then(LIST_BACKUPS)).collect()

@@ -27,7 +27,7 @@ use std::time::Duration;
 use leaseward_node::{Adopted, NodeEvent, Supervisor};
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::internal::CheckKind;
+use leaseward_state::internal::{CheckKind, public_reason};
 use leaseward_state::server::ServerSpec;
 use leaseward_state::{Command, Revision, ServerName, SetName};
 use leaseward_sync::member::{Report, Wanted};
@@ -129,7 +129,8 @@ impl SessionLoop<'_> {
                 wakeup = servers.wait() => servers.act(wakeup).await,
                 Ok(()) = views.changed() => want_sets(config, wanted, &views.borrow_and_update()),
                 Some(report) = synced.recv() => {
-                    info!(set = %report.set, applied = report.applied, state = ?report.state, "config set status");
+                    let state = public_reason(&format!("{:?}", report.state));
+                    info!(set = %report.set, applied = report.applied, %state, "config set status");
                     servers.record_set(&report);
                     set_reports.insert(report.set.clone(), report.clone());
                     reports.send(set_report(config, report)).await.ok();

@@ -19,7 +19,7 @@ use leaseward_node::ExecFailure;
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::feature::TIMERS_AND_SERVICES;
-use leaseward_state::internal::ServicePoll;
+use leaseward_state::internal::{ServicePoll, public_reason};
 use leaseward_state::service::{Activation, ServiceAction, ServiceCheck, ServiceOrder, ServiceReport};
 use leaseward_state::{FencingToken, MachineName, ServerName, ServiceName};
 use tokio::sync::watch;
@@ -279,7 +279,7 @@ impl<H: ServiceHosts> Worker<H> {
             if self.shared.hosts.phase(&host, Some(attempt)).await != HostPhase::Running(attempt) {
                 return None;
             }
-            warn!(service = %self.name, server = %at.server, %error, "a command of the service failed");
+            warn!(service = %self.name, server = %at.server, error = public_reason(&error.to_string()), "a command of the service failed");
         }
         Some(result)
     }

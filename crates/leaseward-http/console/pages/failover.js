@@ -95,12 +95,14 @@ export async function incidentPage([name, revision], chosen) {
 }
 
 /**
- * Encodes an incident for its permanent link, which must outlive the bounded event history.
+ * Encodes an incident for its permanent link, which must outlive the bounded event history. People share links, so it
+ * leaves out the output of checks and hooks.
  * @param {Api.Timeline} found
  * @returns {Promise<string>}
  */
 async function pack(found) {
-  const stream = new Blob([JSON.stringify(found)]).stream().pipeThrough(new CompressionStream("deflate"));
+  const json = JSON.stringify(found, (_, value) => (typeof value === "string" ? value.split("; output: ")[0] : value));
+  const stream = new Blob([json]).stream().pipeThrough(new CompressionStream("deflate"));
   const bytes = new Uint8Array(await new Response(stream).arrayBuffer());
   const base64 = btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
   return base64.replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");

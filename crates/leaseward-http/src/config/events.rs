@@ -24,9 +24,10 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
                 SyncState::Drifted { paths, all } => ("drifted", format!(": {}", view::drifted(paths, *all))),
                 SyncState::Draining => ("draining", String::new()),
                 SyncState::Disabled => ("disabled", String::new()),
-                SyncState::Running { version, step, command, .. } => match step {
-                    SetStep::Check => ("checking", format!(" v{version}: {command}")),
-                    SetStep::Reload => ("reloading", format!(" v{version}: {command}")),
+                // An earlier release recorded the command with its arguments.
+                SyncState::Running { version, step, .. } => match step {
+                    SetStep::Check => ("checking", format!(" v{version}")),
+                    SetStep::Reload => ("reloading", format!(" v{version}")),
                 },
             };
             let text = format!("{set} on {machine}: v{applied} is live, {}{details}", label.replace('_', " "));

@@ -1,6 +1,7 @@
 //! Renders events as human-readable text and machine-readable data.
 
 use leaseward_state::event::RecordedEvent;
+use leaseward_state::internal::{public_reason, without_stored_arguments};
 use leaseward_state::lease::GrantEnd;
 use leaseward_state::session::{Owner, SessionEnd};
 use leaseward_state::{Event, State};
@@ -69,7 +70,7 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
         Event::Service(event) => service::events::describe(event),
         other => server::events::describe(other),
     };
-    EventRecord {
+    let event = EventRecord {
         revision: recorded.revision.into(),
         part: recorded.part,
         at: recorded.at.into(),
@@ -77,7 +78,21 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
         subject: recorded.event.subject(),
         text,
         data,
+    };
+    redacted(event, without_stored_arguments)
+}
+
+fn redacted(mut event: EventRecord, redact: fn(&str) -> String) -> EventRecord {
+    fn redact_all(value: &mut Value, redact: fn(&str) -> String) {
+        match value {
+            Value::String(text) => *text = redact(text),
+            Value::Object(table) => table.values_mut().for_each(|value| redact_all(value, redact)),
+            _ => {}
+        }
     }
+    event.text = redact(&event.text);
+    redact_all(&mut event.data, redact);
+    event
 }
 
 /// As [`describe`], with the reason for a planned move, which the event itself cannot hold.
@@ -89,9 +104,10 @@ pub(crate) fn describe_with_reason(state: &State, recorded: &RecordedEvent) -> E
     event
 }
 
-/// As [`describe_with_reason`], with the principal of an administrative write.
+/// As [`describe_with_reason`], with the principal of an administrative write. It has no output of a hook for any role,
+/// because programs pass events on. `explain` shows that output.
 pub(crate) fn describe_in(state: &State, recorded: &RecordedEvent) -> EventRecord {
-    let mut event = describe_with_reason(state, recorded);
+    let mut event = redacted(describe_with_reason(state, recorded), public_reason);
     if let Some(principal) = state.principal_at(recorded.revision) {
         event.data["principal"] = principal.to_string().into();
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use leaseward_os::internal::find_user;
-use leaseward_state::internal::is_exclusive_disk;
+use leaseward_state::internal::{is_exclusive_disk, without_credentials};
 use leaseward_state::server::{CheckContext, FenceLevel, FloatingAddress, HookStep, Mount, Probe, Reload, ServerSpec};
 use nix::unistd::User;
 use rustix::thread::CapabilitySet;
@@ -208,7 +208,10 @@ fn presence(configured: &Mount) -> Finding {
             return ok(NAME, format!("{source} is mounted at {at}"));
         }
         Some(other) => {
-            return failed(format!("{} is already mounted at {at}", other.source), "unmount it, or change `at`");
+            return failed(
+                format!("{} is already mounted at {at}", without_credentials(&other.source)),
+                "unmount it, or change `at`",
+            );
         }
         None if mount_point.exists() && !mount_point.is_dir() => {
             return failed(format!("{at} is not a directory"), "move the file away, or change `at`");

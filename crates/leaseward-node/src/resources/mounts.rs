@@ -10,6 +10,7 @@
 use std::path::{Path, PathBuf};
 
 use leaseward_os::internal::spawn_blocking;
+use leaseward_state::internal::{join_hook_output, public_reason, split_hook_output, without_credentials};
 use leaseward_state::server::{HookStep, Mount};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -127,7 +128,7 @@ impl ServerResources {
                 let options = [&["remount".to_owned(), "rw".to_owned()], &mount.options[..]].concat();
                 let command = mount_command(&Mount { options, ..mount.clone() });
                 if let Err(Failure { why, .. }) = self.run_builtin(HookStep::Mount, command, Some(until)).await {
-                    warn!(server = %self.order.server, at = mount.at, why, "the mount keeps its earlier options");
+                    warn!(server = %self.order.server, at = mount.at, why = public_reason(&why), "the mount keeps its earlier options");
                 }
             }
         }
@@ -193,7 +194,10 @@ impl ServerResources {
                 self.record_mount(record, mount, Some(entry))?;
                 return self.require_live_mounts(record).await;
             }
-            return Err(failed(HookOutcome::WrongHere, format!("{} is mounted there", entry.source)));
+            return Err(failed(
+                HookOutcome::WrongHere,
+                format!("{} is mounted there", without_credentials(&entry.source)),
+            ));
         }
 
         propagate_unmounts(&before, &at);
@@ -288,8 +292,11 @@ impl ServerResources {
             let top_at = |at: &Path| entries.iter().rfind(|entry| entry.point == at);
             let Some(mounted) = entries.iter().rfind(|entry| target.is_ours(entry)) else {
                 let Some(top) = top_at(&target.point).filter(|_| target.is_ambiguous()) else { break };
-                let reason =
-                    format!("{} is mounted there and may be {}; unmount it manually", top.source, target.mount.device);
+                let reason = format!(
+                    "{} is mounted there and may be {}; unmount it manually",
+                    without_credentials(&top.source),
+                    without_credentials(&target.mount.device)
+                );
                 return Err(stuck(reason));
             };
 
@@ -306,16 +313,24 @@ impl ServerResources {
             // `umount` removes the top mount at a path, which must be the server's.
             let top = top_at(at).unwrap_or(mounted);
             if top != mounted {
-                return Err(stuck(format!("{} is mounted over the server's file system", top.source)));
+                return Err(stuck(format!(
+                    "{} is mounted over the server's file system",
+                    without_credentials(&top.source)
+                )));
             }
             if by_hook || remaining == 0 {
-                return Err(stuck(format!("{} is still mounted; {}", mounted.source, holders_of(at).await)));
+                return Err(stuck(format!(
+                    "{} is still mounted; {}",
+                    without_credentials(&mounted.source),
+                    holders_of(at).await
+                )));
             }
 
             remaining -= 1;
             let command = vec!["umount".to_owned(), at.to_string_lossy().into_owned()];
             if let Err(failure) = self.run_builtin(HookStep::Unmount, command, None).await {
-                return Err(stuck(format!("{}; {}", failure.why, holders_of(at).await)));
+                let (reason, output) = split_hook_output(&failure.why);
+                return Err(stuck(join_hook_output(format!("{reason}; {}", holders_of(at).await), output)));
             }
         }
         Ok(points)

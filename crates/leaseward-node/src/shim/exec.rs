@@ -15,6 +15,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 
 use leaseward_os::internal::{Account, Credentials, DEFAULT_PATH};
+use leaseward_state::internal::program_name;
 use leaseward_state::server::ServerSpec;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::unistd::Pid;
@@ -125,7 +126,7 @@ impl Job {
         }
         self.prepare()?;
         nix::unistd::execvpe(program, &self.argv, &environment).map_err(|errno| StartFailure {
-            why: format!("exec {}: {}", program.to_string_lossy(), errno.desc()),
+            why: format!("exec {}: {}", program_name(&[program.to_string_lossy().into_owned()]), errno.desc()),
             exec_errno: Some(errno as i32),
         })
     }

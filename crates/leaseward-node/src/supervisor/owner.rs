@@ -587,7 +587,7 @@ impl Owner {
 
     fn send_event(&self, event: NodeEvent) {
         if let Err(mpsc::error::TrySendError::Full(event)) = self.events.try_send(event) {
-            error!(?event, "supervisor event queue is full; dropped an event");
+            error!(server = %event.server, "supervisor event queue is full; dropped an event");
         }
     }
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_os::internal::TaskSet;
+use leaseward_state::internal::program_name;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -30,7 +31,7 @@ impl Supervisor {
         if let Some(program) = program(spec)
             && !is_executable(&program, spec)
         {
-            return Err(format!("program {program} is missing or not executable"));
+            return Err(format!("program {} is missing or not executable", program_name(&[program])));
         }
         for address in &spec.addresses {
             self.addresses.interface_of(address).await.map_err(|error| error.to_string())?;

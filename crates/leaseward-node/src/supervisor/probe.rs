@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leaseward_os::internal::{Account, clean_command, kill_group, spawn_blocking};
+use leaseward_state::internal::{program_name, without_credentials};
 use leaseward_state::server::{CheckContext, HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -200,12 +201,12 @@ impl Prober {
     }
 
     async fn command(&self, context: CheckContext, argv: &[String], limit: Duration) -> Result<(), String> {
-        let program = argv.first().ok_or("the command is empty")?;
+        let program = argv.first().map(|_| program_name(argv)).ok_or("the command is empty")?;
         within(limit, async {
             if context == CheckContext::Server {
                 let command = Exec { is_check: true, ..Exec::new(argv.to_vec(), limit) };
                 match self.server.call::<ExecOutput>(Call::Exec(command)).await {
-                    Ok(output) => return output.require_success(program),
+                    Ok(output) => return output.require_success(&program),
                     Err(CallError::Failed(reason)) => return Err(reason),
                     // The baseline release started the server.
                     Err(CallError::NoListener) => {}
@@ -238,7 +239,7 @@ pub(crate) fn check(probe: &Probe) -> Result<(), String> {
 
 /// Returns host with port as sent, the address to connect to, and the path.
 pub(crate) fn split_url(url: &str) -> Result<(&str, String, &str), String> {
-    let invalid = || format!("check.http `{url}` is not http://host[:port][/path]");
+    let invalid = || format!("check.http `{}` is not http://host[:port][/path]", without_credentials(url));
     let rest = url.strip_prefix("http://").ok_or_else(invalid)?;
     let (host, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
     if host.is_empty() || url.contains(|c: char| c.is_ascii_control() || c == ' ') {
@@ -285,7 +286,7 @@ impl Drop for Group {
 }
 
 async fn run_on_host(command: &[String], host: &Arc<HostContext>, pid: u32) -> Result<(), String> {
-    let program = command.first().ok_or("the command is empty")?.clone();
+    let program = command.first().map(|_| program_name(command)).ok_or("the command is empty")?;
     let Ok(permit) = Arc::clone(&host.spawn_permits).try_acquire_owned() else {
         return Err(format!("{program}: earlier checks are blocked on the executable or on {}", host.directory()));
     };

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use leaseward_os::internal::{spawn, spawn_blocking};
-use leaseward_state::internal::{CheckKind, StandbyOrder};
+use leaseward_state::internal::{CheckKind, StandbyOrder, program_name};
 use leaseward_state::server::HookStep;
 use tokio::sync::watch;
 
@@ -50,7 +50,7 @@ impl Supervisor {
         let log = self.config.log_dir.join(format!("{server}.{}.out", kind.name()));
         let program = Program {
             step: HookStep::Prepare,
-            label: check.command.first().cloned().unwrap_or_default(),
+            label: program_name(&check.command),
             argv: check.command.clone(),
             success_codes: Some(vec![0]),
             environment,

@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::name::ServerName;
 use crate::server::SignalName;
+use crate::text::redact::program_name;
 
 /// What a config hook does. Read it with [`super::spec::SetHook::action`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,14 +52,15 @@ impl HookAction {
     }
 }
 
+/// It omits the arguments, which can hold a password.
 impl fmt::Display for HookAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.server, &self.signal) {
-            (None, _) => f.write_str(&self.argv.join(" ")),
+            (None, _) => f.write_str(&program_name(&self.argv)),
             (Some(server), Some(signal)) => write!(f, "{signal} to server {server}"),
             (Some(server), _) if self.restart => write!(f, "restart of server {server}"),
             (Some(server), _) if self.argv.is_empty() => write!(f, "reload of server {server}"),
-            (Some(server), _) => write!(f, "{} in server {server}", self.argv.join(" ")),
+            (Some(server), _) => write!(f, "{} in server {server}", program_name(&self.argv)),
         }
     }
 }

@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn stored_hooks_stay_readable_and_only_new_settings_need_the_level() {
         for (stored, shown, level) in [
-            ("nginx -s reload", "nginx -s reload", 0),
+            ("nginx -s reload", "nginx", 0),
             ("/dev/null/user www id", "id", 18),
             ("/dev/null/user www /dev/null/server web id", "id in server web", 18),
             ("/dev/null/server web", "reload of server web", 18),

@@ -8,6 +8,7 @@ use std::fmt;
 use super::delegation::{delegate, starting_delegate};
 use super::{FenceEarned, FenceLevel, Hook, HookStep, Mount, ServerKind, ServerSpec};
 use crate::rules::SafetyRule;
+use crate::text::redact::without_credentials;
 use crate::unit::mounts::is_multi_mount_type;
 
 /// The file name of the shipped hook that runs an OCF resource agent.
@@ -38,7 +39,7 @@ impl fmt::Display for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Delegated { key, program } => write!(f, "the work that `{key}` hands to {program}"),
-            Self::Disk(device) => write!(f, "the mount of {device}"),
+            Self::Disk(device) => write!(f, "the mount of {}", without_credentials(device)),
             Self::UnlistedMount => f.write_str("the mount of its `mount` hook"),
             Self::Resource(agent) => write!(f, "the OCF resource {agent}"),
             Self::Guarded => f.write_str("what its fence hook guards"),

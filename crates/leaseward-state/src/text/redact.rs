@@ -11,10 +11,11 @@ pub const HIDDEN: &str = "(hidden)";
 /// How the cause of a failure begins, after the command.
 const CAUSES: [&str; 6] = [": exit ", ": exited with ", ": killed", ": signal ", ": terminated by ", ": timed out"];
 
-/// Returns the program of a command. A whole command line that was written as one argument gives its first word.
+/// Returns the program of a command. A whole command line that was written as one argument keeps only its first word.
 #[must_use]
-pub fn program_name(argv: &[String]) -> &str {
-    argv.first().and_then(|program| program.split_whitespace().next()).unwrap_or_default()
+pub fn program_name(argv: &[String]) -> String {
+    let program = argv.first().map_or("", String::as_str);
+    program.split_once(char::is_whitespace).map_or_else(|| program.to_owned(), |(name, _)| format!("{name} {HIDDEN}"))
 }
 
 /// Hides the user information and the parameters of a URL, or of a mount's source such as `//user:password@host/share`.
@@ -24,14 +25,16 @@ pub fn without_credentials(address: &str) -> String {
     if is_path {
         return address.to_owned();
     }
-    let is_scheme = |text: &str| text.is_empty() || text.strip_suffix(':').is_some_and(|it| !it.contains([':', '@', '=']));
+    let is_scheme =
+        |text: &str| text.is_empty() || text.strip_suffix(':').is_some_and(|it| !it.contains([':', '@', '=']));
     let start = address.split_once("//").filter(|(scheme, _)| is_scheme(scheme)).map_or(0, |(it, _)| it.len() + 2);
     let (scheme, rest) = address.split_at(start);
 
     // Parameters follow a `?`, or are a list of assignments, as in the sources of FUSE file systems.
     let list = rest.find([',', ';']).filter(|at| rest[*at..].contains('='));
     let parameters = rest.find('?').into_iter().chain(list).min();
-    let (place, tail) = parameters.map_or((rest, String::new()), |at| (&rest[..at], format!("{}{HIDDEN}", &rest[at..=at])));
+    let (place, tail) =
+        parameters.map_or((rest, String::new()), |at| (&rest[..at], format!("{}{HIDDEN}", &rest[at..=at])));
     match rest.rfind('@') {
         None => format!("{scheme}{place}{tail}"),
         Some(at) if at < place.len() => format!("{scheme}{HIDDEN}{}{tail}", &place[at..]),
@@ -57,7 +60,8 @@ pub fn without_stored_arguments(text: &str) -> String {
             let end = CAUSES.iter().filter_map(|cause| reason[start..].rfind(cause)).max();
             format!("{} {HIDDEN}{}", &reason[..start], end.map_or("", |end| &reason[start + end..]))
         }
-        None => match reason.split_once("check.http `").and_then(|(before, url)| Some((before, url.rsplit_once('`')?))) {
+        None => match reason.split_once("check.http `").and_then(|(before, url)| Some((before, url.rsplit_once('`')?)))
+        {
             Some((before, (url, after))) => format!("{before}check.http `{}`{after}", without_credentials(url)),
             None => reason.to_owned(),
         },
@@ -73,8 +77,8 @@ fn quoted_arguments(reason: &str) -> Option<usize> {
         let is_for_server = ["in server ", "of server ", "to server "].iter().any(|words| rest.starts_with(words));
         (!program.ends_with(':') && !is_for_server).then_some(reason.len() - rest.len() - 1)
     });
-    let is_word = |at: &usize| *at == 0 || reason[..*at].ends_with([' ', '(']);
-    let mount = reason.find("mount -t ").filter(is_word).map(|at| at + "mount".len());
+    let begins_clause = |at: &usize| *at == 0 || reason[..*at].ends_with(": ") || reason[..*at].ends_with('(');
+    let mount = reason.find("mount -t ").filter(begins_clause).map(|at| at + "mount".len());
     hook.into_iter().chain(mount).min()
 }
 
@@ -107,7 +111,10 @@ mod tests {
             ("pre_start: /bin/hook: exit 1; output: hunter2", "pre_start: /bin/hook: exit 1"),
             ("mount: mount -t cifs -o password=a: exit hunter2 //nas/a /a: exit 32", "mount: mount (hidden): exit 32"),
             ("mount: mount -t cifs -o password=hunt", "mount: mount (hidden)"),
-            ("m1 (LW0811: check failed: db -p hunter2: exited with 1)", "m1 (LW0811: check failed: db (hidden): exited with 1)"),
+            (
+                "m1 (LW0811: check failed: db -p hunter2: exited with 1)",
+                "m1 (LW0811: check failed: db (hidden): exited with 1)",
+            ),
             ("LW0812: reload failed: db hunter2 in server web: exit 1", "LW0812: reload failed: db (hidden): exit 1"),
             ("check.http `https://a:hunter2@h/` is not http", "check.http `https://(hidden)@h/` is not http"),
         ] {

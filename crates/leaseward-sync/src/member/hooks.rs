@@ -23,7 +23,7 @@ use std::time::Duration;
 use leaseward_os::internal::{Account, Tail, clean_command, exits_within, kill_group, one_line};
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::SetHook;
-use leaseward_state::internal::{join_hook_output, split_hook_output};
+use leaseward_state::internal::{join_hook_output, program_name, split_hook_output};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use rustix::process::Pid;
@@ -100,18 +100,19 @@ impl Run<'_> {
         let tree = self.tree.display().to_string();
         let names_tree = self.names_tree();
         let HookAction { argv, user, .. } = self.action();
-        let program = argv.first().ok_or("the hook's command is empty")?;
+        let program = program_name(&argv);
+        let not_started = |reason: &dyn std::fmt::Display| format!("{program}: {reason}");
 
-        let account = Account::lookup(user.as_deref())?;
-        let mut command = clean_command(&argv, &account).map_err(|error| error.to_string())?;
+        let account = Account::lookup(user.as_deref()).map_err(|error| not_started(&error))?;
+        let mut command = clean_command(&argv, &account).map_err(|error| not_started(&error))?;
         command.env("LEASEWARD_TREE", &tree).env("LEASEWARD_TARGET", self.target).envs(&self.environment);
         command.current_dir("/").process_group(0);
 
-        let (output, write) = std::io::pipe().map_err(|error| error.to_string())?;
-        let errors = write.try_clone().map_err(|error| error.to_string())?;
+        let (output, write) = std::io::pipe().map_err(|error| not_started(&error))?;
+        let errors = write.try_clone().map_err(|error| not_started(&error))?;
         if let Some(credentials) = account.credentials {
             // Opening /dev/stdout checks the owner of the pipe.
-            fchown(&write, Some(credentials.uid.as_raw()), None).map_err(|error| format!("{program}: {error}"))?;
+            fchown(&write, Some(credentials.uid.as_raw()), None).map_err(|error| not_started(&error))?;
             kernel::run_as(&mut command, credentials);
         }
         let mark = survivors::Mark::new(&mut command);
@@ -123,12 +124,12 @@ impl Run<'_> {
         let is_check = self.tree != self.target;
         let mounts_at_target = is_check && !names_tree;
         // Before the first version, the target does not exist, so the check needs a temporary mount point.
-        let mount_point =
-            (mounts_at_target && !self.target.exists()).then(|| MountPoint::create(self.target)).transpose()?;
+        let mount_point = (mounts_at_target && !self.target.exists()).then(|| MountPoint::create(self.target));
+        let mount_point = mount_point.transpose().map_err(|error| not_started(&error))?;
         let child = if is_check {
-            self.spawn_isolated(&mut command, mounts_at_target).map_err(|reason| format!("{program}: {reason}"))
+            self.spawn_isolated(&mut command, mounts_at_target)
         } else {
-            command.spawn().map_err(|error| format!("{program}: {error}"))
+            command.spawn().map_err(|error| error.to_string())
         };
 
         // Close this process's write ends of the pipe, or the reader would never see the end of the output.
@@ -139,13 +140,12 @@ impl Run<'_> {
         drop(record);
         drop(mount_point);
 
-        let name = argv.join(" ");
-        mark.warn_about_survivors(self.environment.get("LEASEWARD_SET").cloned().unwrap_or_default(), name.clone());
+        mark.warn_about_survivors(self.environment.get("LEASEWARD_SET").cloned().unwrap_or_default(), program.clone());
         let output_tail = match outcome {
             Ok(has_ended) => return Ok(has_ended),
             Err(_) => output_tail.last(),
         };
-        outcome.map_err(|reason| self.failure(&name, &reason, &output_tail))
+        outcome.map_err(|reason| self.failure(&program, &reason, &output_tail))
     }
 
     /// Starts a check in a private mount namespace that discards its writes to the tree. With `mounts_at_target`,
@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(run(&["true"], TIMEOUT_MS, root, root), Ok(()));
         let reason =
             run(&["sh", "-c", "echo one; echo $LEASEWARD_SET two >&2; exit 3"], TIMEOUT_MS, root, root).unwrap_err();
-        assert!(reason.contains("exited with 3; output: one | app two"), "{reason}");
+        assert_eq!(reason, "sh: exited with 3; output: one | app two");
         let started = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
         let reason = run(&["sh", "-c", "sleep 60 & sleep 60"], 200, root, root).unwrap_err();
         assert!(reason.contains("timed out after 200 ms"), "{reason}");

@@ -28,6 +28,7 @@ use leaseward_os::internal::Backoff;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::{DrainRule, SetHook, SetSpec};
 use leaseward_state::config::{Digest, SyncState};
+use leaseward_state::internal::public_reason;
 use leaseward_state::name::SetName;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -261,7 +262,7 @@ impl SetTask {
                         self.spill().await;
                     }
                     Ok(Outcome::NotRepaired(why)) => {
-                        tracing::debug!(set = %self.set, why, "drift not repaired; retrying");
+                        tracing::debug!(set = %self.set, why = public_reason(&why), "drift not repaired; retrying");
                         retry_at = Some(retry.delay());
                     }
                     Ok(Outcome::Failed(failure)) | Err(failure) => {

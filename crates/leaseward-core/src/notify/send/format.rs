@@ -5,6 +5,7 @@
 use jiff::Timestamp;
 use leaseward_state::UnixMillis;
 use leaseward_state::internal::notify::{Delivery, EventKind, Format, Notification};
+use leaseward_state::internal::public_reason;
 use serde_json::{Value, json};
 
 use crate::limits::ALERT_ACTIVE_MS;
@@ -17,12 +18,16 @@ pub(super) struct Message<'a> {
     cluster_name: String,
     /// The summary, on one line.
     text: String,
+    detail: String,
     delivery: &'a Delivery,
 }
 
 impl<'a> Message<'a> {
     pub(super) fn new(cluster: u128, cluster_name: &str, delivery: &'a Delivery) -> Self {
-        let mut text = one_line(&delivery.notification.summary());
+        // An earlier release may have queued it.
+        let mut public = Notification::clone(&delivery.notification);
+        (public.text, public.detail) = (public_reason(&public.text), public_reason(&public.detail));
+        let mut text = one_line(&public.summary());
         if delivery.dropped > 0 {
             text += &format!(" (earlier notifications dropped: {})", delivery.dropped);
         }
@@ -32,6 +37,7 @@ impl<'a> Message<'a> {
             cluster: format!("{cluster:032x}"),
             cluster_name: one_line(delivery.spec.cluster_name.as_deref().unwrap_or(cluster_name)),
             text,
+            detail: public.detail,
             delivery,
         }
     }
@@ -77,7 +83,7 @@ impl<'a> Message<'a> {
             "kind": event.object_kind,
             "subject": event.name,
             "text": self.text,
-            "detail": event.detail,
+            "detail": self.detail,
             "from": event.from,
             "to": event.to,
             "version": event.version,
@@ -196,6 +202,19 @@ mod tests {
         );
         assert!(!message.alerts(UnixMillis(AT))[0]["labels"].to_string().contains("channel"));
         assert!(message.variables().iter().all(|(_, value)| !value.contains(char::is_control)));
+    }
+
+    #[test]
+    fn queued_arguments_and_output_are_sent_in_no_format() {
+        let reason = "mount -t cifs -o password=hunter2 //nas/a /a: exit 32; output: hunter2";
+        for text in ["", reason] {
+            let mut delivery = delivery(reason);
+            Arc::make_mut(&mut delivery.notification).text = text.to_owned();
+            let message = Message::new(7, "prod", &delivery);
+            let bodies = [Format::Json, Format::Slack, Format::Alertmanager].map(|it| message.body(it, UnixMillis(AT)));
+            let sent = format!("{bodies:?}{:?}", message.variables());
+            assert!(sent.contains("exit 32") && !sent.contains("hunter2"), "{sent}");
+        }
     }
 
     #[test]

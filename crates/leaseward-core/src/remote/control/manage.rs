@@ -368,7 +368,7 @@ impl Manager {
         desired: DesiredState,
         session_status: watch::Receiver<SessionStatus>,
     ) {
-        debug!(%server, %token, ?desired, "managing server");
+        debug!(%server, %token, "managing server");
         let (desired, desired_receiver) = watch::channel(desired);
         let controller = ServerController {
             script_client: self.script_client.clone(),

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::Code;
+use leaseward_state::internal::join_hook_output;
 
 use crate::limits::{CONTROL_OUTPUT_BYTES_MAX, LOGIN_OUTPUT_BYTES_MAX};
 use crate::remote::sentinel::find;
@@ -192,12 +193,11 @@ pub(crate) enum State {
 pub(crate) fn state(response: &ScriptResponse) -> Result<State, String> {
     let first = response.text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     let word = first.split(':').next().unwrap_or_default().trim().to_ascii_uppercase();
+    let failed = |cause: &str| {
+        Err(join_hook_output(Code::ControlScriptOutput.message(format_args!("control script `status` {cause}")), first))
+    };
     if response.exit != 0 {
-        return Err(format!(
-            "{}: control script `status` exited with {}: {first}",
-            Code::ControlScriptOutput,
-            response.exit
-        ));
+        return failed(&format!("exited with {}", response.exit));
     }
     match word.as_str() {
         "STARTING" | "STANDBY" | "ADMIN" | "RESUMING" => Ok(State::Starting),
@@ -206,7 +206,7 @@ pub(crate) fn state(response: &ScriptResponse) -> Result<State, String> {
         // `FAILED_NOT_RESTARTABLE` is WebLogic's state for a server that has exited and will not be restarted.
         "STOPPED" | "SHUTDOWN" | "FAILED_NOT_RESTARTABLE" => Ok(State::Stopped),
         "FAILED" | "UNHEALTHY" => Ok(State::Unhealthy(first.to_owned())),
-        _ => Err(format!("{}: control script `status` printed the unknown state {first:?}", Code::ControlScriptOutput)),
+        _ => failed("printed an unknown state"),
     }
 }
 

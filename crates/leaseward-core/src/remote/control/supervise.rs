@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use leaseward_node::BootInstant;
 use leaseward_state::command::ServerReport;
+use leaseward_state::internal::{join_hook_output, public_reason};
 use leaseward_state::server::{RestartPolicy, ServerSpec, ServerStatus};
 use leaseward_state::{Code, Command, FencingToken, MachineName, ServerName};
 use tokio::sync::{mpsc, watch};
@@ -178,9 +179,11 @@ impl ServerController {
         match response {
             Ok(response) if response.exit == 0 => self.report_status(ServerStatus::Starting { pid: 0 }, history).await,
             Ok(response) => {
-                let why =
-                    format!("control script `start` exited with {}: {}", response.exit, last_line(&response.text));
-                warn!(server = %self.server, why, "failed to start server");
+                let why = join_hook_output(
+                    format!("control script `start` exited with {}", response.exit),
+                    &last_line(&response.text),
+                );
+                warn!(server = %self.server, why = public_reason(&why), "failed to start server");
                 history.why = Some(why);
             }
             Err(why) => warn!(server = %self.server, %why, "start request failed; the server may have started"),
@@ -220,7 +223,7 @@ impl ServerController {
                 self.end(Verb::Kill, Duration::ZERO).await;
             }
             Err(why @ ScriptError::Script(_)) => {
-                warn!(server = %self.server, %why, "control script failed to report server status");
+                warn!(server = %self.server, why = public_reason(&why.to_string()), "control script failed to report server status");
                 self.report_status(ServerStatus::Unhealthy { pid: 0, why: why.to_string() }, history).await;
             }
             // The manager probes the machine itself, and lets the session expire if it stays unreachable.

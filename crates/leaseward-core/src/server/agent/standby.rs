@@ -14,7 +14,9 @@ use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::ServerName;
 use leaseward_state::feature::{PREFERENCES, REPLICAS};
-use leaseward_state::internal::{CheckKind, PreferencePoll, ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
+use leaseward_state::internal::{
+    CheckKind, PreferencePoll, ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll, public_reason,
+};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -92,7 +94,7 @@ async fn check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder, p
         if verdict.count(result.is_ok(), &order.check) && (before != verdict.passed || publish.borrow().is_none()) {
             match &result {
                 Ok(()) => info!(server = %order.server, "{} check passed", kind.name()),
-                Err(why) => warn!(server = %order.server, %why, "{} check failed", kind.name()),
+                Err(why) => warn!(server = %order.server, why = public_reason(why), "{} check failed", kind.name()),
             }
             publish.send_replace(Some(result));
         }

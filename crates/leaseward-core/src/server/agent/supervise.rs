@@ -7,7 +7,7 @@ use std::time::Duration;
 use leaseward_node::internal::{self, HeldMounts};
 use leaseward_node::supervisor::ServerReport;
 use leaseward_node::{BootInstant, Error, StartOrder, StopMode, Supervisor};
-use leaseward_state::internal::Extensions;
+use leaseward_state::internal::{Extensions, public_reason};
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::{FencingToken, ServerName};
 use tokio::sync::watch;
@@ -178,7 +178,7 @@ impl Supervise for Supervisor {
 
     async fn end_preparation(&self, server: &ServerName) {
         if let Err(why) = self.end_preparation(server).await {
-            warn!(%server, why, "failed to cancel the failover preparation");
+            warn!(%server, why = public_reason(&why), "failed to cancel the failover preparation");
         }
     }
 

@@ -25,7 +25,9 @@ use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_raft::{BoxedFuture, Replica};
 use leaseward_state::feature::{FENCE_RUNS, PROOFS};
-use leaseward_state::internal::{MachineCommand, SafetyRule, ServerCommand, awaited_return, fence_error, fence_runs};
+use leaseward_state::internal::{
+    MachineCommand, SafetyRule, ServerCommand, awaited_return, fence_error, fence_runs, public_reason,
+};
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{FenceProof, Hook, HookStep, Placement};
 use leaseward_state::{Command, Event, FencingToken, MachineName, Reply, Revision, ServerName, State, Term};
@@ -329,7 +331,7 @@ impl Attempt {
         match runner(lost, cancel.clone()).await {
             Err(_) if cancel.is_cancelled() => {}
             Err(why) => {
-                warn!(%server, %machine, why, "fence hook failed; retrying");
+                warn!(%server, %machine, why = public_reason(&why), "fence hook failed; retrying");
                 let state = Arc::clone(&replica.published().borrow().state);
                 if state.feature_level() >= PROOFS && fence_error(&state, &server) != Some(&why) {
                     let failed = ServerCommand::FenceFailed { server: server.clone(), token, why, term };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use leaseward_os::internal::TaskSet;
 use leaseward_state::feature::REPLICAS;
 use leaseward_state::internal::{
-    Duty, DutyResult, Position, ReplicaAction, ReplicaOrder, ReplicaPoll, join_hook_output,
+    Duty, DutyResult, Position, ReplicaAction, ReplicaOrder, ReplicaPoll, join_hook_output, public_reason,
 };
 use leaseward_state::{Refusal, Revision};
 use tokio::time::{Instant, sleep};
@@ -156,7 +156,7 @@ async fn report<H: ServiceHosts>(services: &Services<H>, order: &ReplicaOrder, m
         sleep(REPORT_RESEND_AFTER).await;
     }
     if let DutyResult::Failed(error) = result {
-        warn!(%service, %server, error, "a command of the service failed; retrying");
+        warn!(%service, %server, error = public_reason(&error), "a command of the service failed; retrying");
     }
 }
 

@@ -17,7 +17,7 @@ use leaseward_raft::Replica;
 use leaseward_raft::internal::hosting_of;
 use leaseward_raft::runtime::background::detached;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::internal::{BackupFile, BackupReport, has_default_backups};
+use leaseward_state::internal::{BackupFile, BackupReport, has_default_backups, join_hook_output};
 use leaseward_state::tls::Authority;
 use leaseward_state::{Revision, State, UnixMillis};
 use tokio::time::{Instant, sleep, timeout};
@@ -197,10 +197,9 @@ impl Scheduler {
                 Ok(Err(error)) => Some((format!("cannot start the command: {error}"), String::new())),
                 Err(_) => Some((format!("the command timed out after {copy_timeout:?}"), String::new())),
             };
-            // Every role can read a problem, so only the log gets the output.
             if let Some((why, output)) = failure {
-                error!(file = file.name, why, output = output.trim(), "cannot copy a backup; trying again");
-                return Err(why);
+                error!(file = file.name, why, "cannot copy a backup; trying again");
+                return Err(join_hook_output(why, &leaseward_os::internal::one_line(output.as_bytes())));
             }
 
             let (backup_dir, name) = (self.backup_dir.clone(), file.name.clone());

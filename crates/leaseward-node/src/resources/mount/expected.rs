@@ -4,6 +4,7 @@
 
 use std::path::PathBuf;
 
+use leaseward_state::internal::without_credentials;
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, Mounted};
@@ -43,7 +44,7 @@ impl ExpectedMount {
             && (top.source == recorded.source || top.source.starts_with("/dev/"))
             && recorded.mount.as_ref().is_none_or(|mount| mount.id == top.mount.id || mount.root == top.mount.root);
         if !is_same {
-            return Some(format!("the mount at {at} was replaced by {}", top.source));
+            return Some(format!("the mount at {at} was replaced by {}", without_credentials(&top.source)));
         }
         (self.is_writable && !top.is_writable).then(|| format!("the mount at {at} has become read-only"))
     }

@@ -7,6 +7,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use leaseward_state::internal::without_credentials;
 use leaseward_state::server::Mount;
 
 use super::disk::Disk;
@@ -57,7 +58,9 @@ pub(crate) fn prove_released(mount: &Mount, progress: &Progress, points: &[PathB
         return Ok(());
     }
 
-    let unknown = |error: io::Error| format!("cannot check whether {} is still in use: {error}", mount.device);
+    let unknown = |error: io::Error| {
+        format!("cannot check whether {} is still in use: {error}", without_credentials(&mount.device))
+    };
     let is_ours = |entry: &Mounted| match progress {
         Progress::Misplaced => is_from(entry, mount),
         _ if !points.contains(&entry.point) => false,

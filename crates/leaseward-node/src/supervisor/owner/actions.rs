@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_state::internal::{program_name, public_reason};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Reload, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -143,7 +144,7 @@ impl Supervisor {
         // The server may have restarted before the connection was made.
         inspect().await?;
 
-        let program = command.argv.first().cloned().unwrap_or_default();
+        let program = program_name(&command.argv);
         let limit = command.timeout.saturating_add(CONTEXT_CALL_MARGIN);
         let response = timeout(limit, context.exchange::<ExecOutput>(stream, Call::Exec(command), cancel)).await;
         let response = response.map_err(|_| ExecFailure::Failed(format!("{program}: timed out")))?;
@@ -177,7 +178,7 @@ impl Supervisor {
                     .or_else(|| ocf::action(server.as_str(), &spec, "reload", timeout))
                     .ok_or("set `reload` or `reload_signal` in the server's spec")?,
             };
-            let program = command.argv.first().cloned().unwrap_or_default();
+            let program = program_name(&command.argv);
             call::<ExecOutput>(&context, Call::Exec(command), timeout).await?.require_success(&program)
         };
         reload.await.map_err(failed("reload", server))
@@ -355,7 +356,7 @@ impl Owner {
                 Ok(()) if suspended => {}
                 Err(failure) if !(was_running && failure.had_no_effect) => {
                     if !is_retry {
-                        warn!(server = %name, why = failure.why, "the server may be frozen; retrying to resume it");
+                        warn!(server = %name, why = public_reason(&failure.why), "the server may be frozen; retrying to resume it");
                     }
                     needs_retry.send_replace(true);
                 }

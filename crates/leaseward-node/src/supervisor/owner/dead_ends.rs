@@ -4,6 +4,7 @@
 //! - The search for survivors does not depend on who killed them: the supervisor, a shim, a deadline or an earlier agent.
 //! - While an instance is blocked, [`NodeEventKind::NeedsReset`] is its latest event. Afterwards it is not.
 
+use leaseward_state::internal::public_reason;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::HookStep;
 use tracing::error;
@@ -47,7 +48,7 @@ impl Owner {
             let what = match (entry.dead_end.take_change(), &entry.state) {
                 (None, _) => continue,
                 (Some(Change::Blocked(Obstacle { step, why })), _) => {
-                    error!(%server, token = %entry.token, step, why, "server cannot be ended");
+                    error!(%server, token = %entry.token, step, why = public_reason(&why), "server cannot be ended");
                     NodeEventKind::NeedsReset { step, why }
                 }
                 (Some(Change::Cleared), State::Ending { stuck: Some(failure), .. }) => {

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leaseward_os::internal::Backoff;
+use leaseward_state::internal::public_reason;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{error, info};
@@ -58,7 +59,7 @@ impl Owner {
         let (addresses, shim) = (self.addresses.clone(), self.spares.program.clone());
         let leftover = Leftover { files: files.clone(), boot_id: self.boot_id.clone(), addresses, shim };
         let Err(why) = leftover.stop(Cleanup::AfterReboot).await else { return };
-        error!(server, why, "an OCF resource may have survived the reboot; retrying its stop");
+        error!(server, why = public_reason(&why), "an OCF resource may have survived the reboot; retrying its stop");
         let (leftovers, record, server) = (self.leftovers.clone(), files.ocf(), server.to_owned());
         let warning = format!("the OCF resource of {server} may still be active after the reboot: {why}");
         leftovers.send_modify(|leftovers| drop(leftovers.insert(record.clone(), warning)));

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_state::internal::public_reason;
 use leaseward_state::limits::STOP_GRACE_MS;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec, ServerStatus};
@@ -211,7 +212,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        warn!(%server, token = %entry.token, why = failure.why, "server could not be started");
+        warn!(%server, token = %entry.token, why = public_reason(&failure.why), "server could not be started");
         entry.certificate = Some(certificate.clone());
         if entry.start_waiters.is_empty() {
             self.record_failure(server, failure);
@@ -256,13 +257,13 @@ impl Owner {
             }
             Verdict::Healthy => self.run_post_start(server),
             Verdict::FirstFailure(why) => {
-                warn!(%server, token = %entry.token, why, "server unhealthy");
+                warn!(%server, token = %entry.token, why = public_reason(&why), "server unhealthy");
                 self.tolerated.send_if_modified(|servers| servers.insert(server.clone()));
                 self.emit(server, NodeEventKind::Unhealthy { why });
             }
 
             Verdict::Hung(why) | Verdict::HungUnit(why) | Verdict::Unfit(why) if may_stop => {
-                warn!(%server, token = %entry.token, why, "health check failed; stopping the server");
+                warn!(%server, token = %entry.token, why = public_reason(&why), "health check failed; stopping the server");
                 entry.outcome = is_permanent.then_some(HookOutcome::WrongHere);
                 entry.failure_reason = Some(why.clone());
                 self.emit_untolerated(server, why);
@@ -375,7 +376,7 @@ impl Owner {
                     0 => last,
                     restarts => format!("{last}, after {restarts} restarts in place"),
                 };
-                warn!(%server, token = %entry.token, why, "server failed; not restarting in place");
+                warn!(%server, token = %entry.token, why = public_reason(&why), "server failed; not restarting in place");
                 let events = vec![exited(None), NodeEventKind::GaveUp { why, certificate }];
                 self.tear_down(server, report_with(events, NodeManagerState::FailedNotRestartable));
             }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use leaseward_os::internal::{Backoff, spawn};
 use leaseward_state::Code;
-use leaseward_state::internal::InheritedTimeouts;
+use leaseward_state::internal::{InheritedTimeouts, public_reason};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Announce, FenceLevel, HookStep, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -162,7 +162,7 @@ impl Owner {
 
     pub(super) fn emit_stuck(&self, server: &ServerName, failure: Failure) {
         let step = failure.step.unwrap_or(HookStep::PostStop);
-        warn!(%server, step = step.name(), why = failure.why, "server stop step failed");
+        warn!(%server, step = step.name(), why = public_reason(&failure.why), "server stop step failed");
         self.emit(server, NodeEventKind::Stuck { step, why: failure.why });
     }
 
@@ -237,7 +237,7 @@ impl Owner {
         };
         entry.failure_reason = Some(failure.describe());
         let Failure { step, outcome, why } = failure;
-        warn!(%server, token = %entry.token, why, "server start step failed");
+        warn!(%server, token = %entry.token, why = public_reason(&why), "server start step failed");
         entry.outcome = Some(outcome);
         match step {
             Some(step) => self.emit(server, NodeEventKind::HookFailed { step, outcome, why }),

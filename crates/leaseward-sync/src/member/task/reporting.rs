@@ -8,6 +8,7 @@
 
 use leaseward_state::Code;
 use leaseward_state::config::SyncState;
+use leaseward_state::internal::public_reason;
 use tokio::time::{Instant, interval_at, sleep};
 
 use super::SetTask;
@@ -78,9 +79,9 @@ impl SetTask {
 
         let why = failure.to_string();
         if self.state.last_logged.as_ref() == Some(&why) {
-            tracing::debug!(set = %self.set, version, why, "version still not applied");
+            tracing::debug!(set = %self.set, version, why = public_reason(&why), "version still not applied");
         } else {
-            tracing::warn!(set = %self.set, version, why, "version not applied");
+            tracing::warn!(set = %self.set, version, why = public_reason(&why), "version not applied");
             self.state.last_logged = Some(why.clone());
         }
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
 
 use leaseward_state::config::{Digest, SetStep};
+use leaseward_state::internal::public_reason;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -259,7 +260,7 @@ fn roll_back(
             true
         }
         Err(why) => {
-            tracing::error!(set = %member.set, version = failed, why, "reload failed, and the rollback also failed");
+            tracing::error!(set = %member.set, version = failed, why = public_reason(&why), "reload failed, and the rollback also failed");
             false
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use leaseward_node::limits::TRY_LATER_PAUSE;
 use leaseward_node::{Error, HookOutcome, NodeEvent, NodeEventKind};
 use leaseward_state::command::ServerReport;
-use leaseward_state::internal::ServerCommand;
+use leaseward_state::internal::{ServerCommand, public_reason};
 use leaseward_state::server::{Certificate, Connection, Exit, ServerSpec, ServerStatus};
 use leaseward_state::{Command, FencingToken, MachineName, SessionId};
 use tokio::time::Instant;
@@ -67,7 +67,7 @@ impl Server<'_> {
                 return Phase::Idle;
             }
             Error::Hook { outcome: HookOutcome::TryLater, why, .. } => {
-                debug!(%server, why, "a hook asked to retry the start later");
+                debug!(%server, why = public_reason(why), "a hook asked to retry the start later");
                 start.defer(now, Some(TRY_LATER_PAUSE));
                 false
             }
@@ -89,7 +89,7 @@ impl Server<'_> {
             }
             // For example, the deadline has passed before the launch.
             _ => {
-                debug!(%server, %error, "cannot start server yet; retrying");
+                debug!(%server, error = public_reason(&error.to_string()), "cannot start server yet; retrying");
                 start.defer(now, None);
                 false
             }
@@ -98,7 +98,7 @@ impl Server<'_> {
             return Phase::Waiting(start);
         }
 
-        warn!(%server, %token, %error, "cannot start server on this machine");
+        warn!(%server, %token, error = public_reason(&error.to_string()), "cannot start server on this machine");
         self.report(token, ServerReport::NotStarted { why: error.to_string() });
         Phase::Idle
     }
@@ -131,7 +131,7 @@ impl Server<'_> {
             // The instance is dead, and the supervisor keeps releasing its resources.
             Err(Error::Remains { .. }) => {}
             Err(error) => {
-                warn!(%server, %token, %error, "failed to stop server; retrying");
+                warn!(%server, %token, error = public_reason(&error.to_string()), "failed to stop server; retrying");
                 self.record.phase = instance.map_or(Phase::Idle, Phase::Running);
             }
         }
@@ -224,7 +224,7 @@ impl Server<'_> {
             }
             NodeEventKind::Exited { exit, restarts_in: Some(wait), .. } => {
                 let why = explain(exit);
-                warn!(%server, %token, why, ?wait, "server exited; restarting in place");
+                warn!(%server, %token, why = public_reason(&why), ?wait, "server exited; restarting in place");
                 ServerReport::Crashed { restarts: attempt + 1, why }
             }
             NodeEventKind::Exited { exit, certificate, restarts_in: None } => {
@@ -239,7 +239,7 @@ impl Server<'_> {
                 ServerReport::Dead { certificate, failure: None }
             }
             NodeEventKind::GaveUp { why, certificate } => {
-                warn!(%server, %token, why, "giving up on running the server on this machine");
+                warn!(%server, %token, why = public_reason(&why), "giving up on running the server on this machine");
                 ServerReport::Dead { certificate, failure: Some(why) }
             }
             NodeEventKind::DeadlinePassed { certificate } => {
@@ -247,14 +247,14 @@ impl Server<'_> {
                 ServerReport::Dead { certificate, failure: None }
             }
             NodeEventKind::Stuck { step, why } => {
-                warn!(%server, %token, step = step.name(), why, "server is dead, but releasing its resources failed");
+                warn!(%server, %token, step = step.name(), why = public_reason(&why), "server is dead, but releasing its resources failed");
                 status(ServerStatus::Stuck { step: step.name().to_owned(), why })
             }
             NodeEventKind::NeedsReset { step, why } => {
-                warn!(%server, %token, step, why, "cannot end the server; the machine may have to be reset");
+                warn!(%server, %token, step, why = public_reason(&why), "cannot end the server; the machine may have to be reset");
                 status(ServerStatus::Stuck { step: step.to_owned(), why })
             }
-            other => return debug!(%server, ?other, "nothing to report"),
+            _ => return debug!(%server, "nothing to report"),
         };
 
         if is_end(&report) && self.record.phase.token() == Some(token) {
