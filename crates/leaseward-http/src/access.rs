@@ -120,7 +120,8 @@ async fn serve(api: &Api, state: &ClusterState, token: Option<&Caller>, request:
     let set = path.strip_prefix("/v1/configs/").and_then(|rest| rest.split('/').next());
     let permission = set.and_then(|set| set.parse().ok()).map_or(Permission::Operate, Permission::Publish);
     // A value must arrive unchanged, whatever text it contains.
-    let is_value = path.starts_with("/v1/kv/") || set.is_some() && path.split('/').nth(4) == Some("inputs");
+    let is_inputs = set.is_some() && path.split('/').nth(4) == Some("inputs");
+    let is_value = path.starts_with("/v1/kv/") || path.starts_with("/v1/leases") || is_inputs;
     let caller = request.extensions().get::<Caller>();
     let hides_output = request.method().is_safe()
         && !is_value
