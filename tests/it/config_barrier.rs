@@ -40,18 +40,15 @@ fn gated_check(lab: &Lab) -> (PathBuf, PathBuf) {
 async fn a_barrier_waits_for_other_files_of_the_same_version() {
     let lab = lab(&["labels = { zone = \"a\" }".into()]).await;
     let file = lab.set_dir(0, "app").join("mode");
-    published(&lab, "app", &[("mode", "plain"), ("@zone=a/mode", "zone a")]);
+    published(&lab, "app", &[("mode.tmpl", "zone {{ labels.zone }}")]);
     lab.works(&SYNCED);
-    assert_eq!(fs::read_to_string(&file).expect("it is live"), "plain");
+    assert!(!file.exists());
 
-    change_while_unreachable(&lab, &["config", "policy", "app", "overlays=true"], "the policy or the machine's labels");
+    let reason = "the policy or the machine's labels";
+    change_while_unreachable(&lab, &["config", "policy", "app", "templates=true"], reason);
     assert_eq!(fs::read_to_string(&file).expect("it is live"), "zone a");
     // These change no file, but need a new report from the member.
-    change_while_unreachable(
-        &lab,
-        &["config", "policy", "app", "templates=true"],
-        "the policy or the machine's labels",
-    );
+    change_while_unreachable(&lab, &["config", "policy", "app", "overlays=true"], reason);
     change_while_unreachable(&lab, &["config", "sync", "app", "--no-wait"], "a resync was requested");
 }
 
@@ -59,10 +56,10 @@ async fn a_barrier_waits_for_other_files_of_the_same_version() {
 async fn files_of_a_withdrawn_policy_neither_load_nor_fail_the_version() {
     let lab = lab(&["labels = { zone = \"a\" }".into()]).await;
     let ((gate, checked), loaded) = (gated_check(&lab), lab.dir().join("loaded"));
-    hook(&lab, "reload", &format!("cat {{tree}}/mode >> {}; grep -q plain {{tree}}/mode", loaded.display()));
-    published(&lab, "app", &[("mode", "plain"), ("@zone=a/mode", "zone a")]);
+    hook(&lab, "reload", &format!("cat {{tree}}/mode >> {}; test ! -e {{tree}}/rendered", loaded.display()));
+    published(&lab, "app", &[("mode", "plain"), ("rendered.tmpl", "{{ labels.zone }}")]);
     lab.works(&SYNCED);
-    let policy = |overlays: bool| lab.works(&["config", "policy", "app", &format!("overlays={overlays}")]);
+    let policy = |templates: bool| lab.works(&["config", "policy", "app", &format!("templates={templates}")]);
     let until_phase = async |phase: &str| {
         lab.until(
             "the member reports it",

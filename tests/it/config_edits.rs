@@ -241,18 +241,18 @@ async fn drift_is_adopted_once_although_the_leader_dies() {
 #[tokio::test]
 async fn adoption_removes_only_files_that_were_removed() {
     let lab = lab(2).await;
-    lab.works(&["config", "policy", "app", "drift=adopt", "overlays=true", "ignore=[\"*.db\"]"]);
-    for path in ["state.db", "@machine=m2/app.conf", "app.conf"] {
+    lab.works(&["config", "policy", "app", "drift=adopt", "templates=true", "ignore=[\"*.db\"]"]);
+    for path in ["state.db", "id.tmpl", "app.conf"] {
         lab.works(&["config", "put", "app", path, "--text", path]);
     }
-    // m2's files match no version, although the set has no layers any more by the time of the check.
+    // m2's files match no version, although the set has no templates any more by the time of the check.
     fs::write(lab.set_dir(1, "app").join("stray"), "stray").expect("written");
     let phase = async |lab: &Lab| Some(members(lab, "app").await?["m2"].0.clone());
     lab.until("it is seen", phase, "drifted".into()).await;
-    lab.works(&["config", "policy", "app", "overlays=false"]);
+    lab.works(&["config", "policy", "app", "templates=false"]);
     for machine in 0..2 {
-        let content = async |lab: &Lab| Some(live_file(lab, machine, "@machine=m2/app.conf"));
-        lab.until("it has what was published", content, "@machine=m2/app.conf".into()).await;
+        let content = async |lab: &Lab| Some(live_file(lab, machine, "id.tmpl"));
+        lab.until("it has what was published", content, "id.tmpl".into()).await;
     }
     fs::write(lab.set_dir(0, "app").join("app.conf"), "by hand").expect("written");
     lab.until("the drift is adopted", async |lab| members(lab, "app").await, all_at(4, 2)).await;

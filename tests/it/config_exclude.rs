@@ -28,7 +28,7 @@ async fn every_source_excludes_the_same_paths() {
     let site = site().await;
     site.works(&format!(
         r"leaseward config publish app --from src
-        cd src; mkdir .git d tmp; touch .git/config d/x.bak d/keep.bak d/tmp d/top top tmp/keep.bak
+        cd src; mkdir .git d tmp; touch .git/config other d/x.bak d/keep.bak d/tmp d/top top tmp/keep.bak
         printf '# comment\n\n*.bak\r\n!keep.bak\ntmp/\n/top\n' >.leasewardignore
         tar cf ../src.tar .; cp -a . ../{LIVE}; mkfifo pipe.bak; touch tmp/$(printf '\377')"
     ));
@@ -40,18 +40,18 @@ async fn every_source_excludes_the_same_paths() {
         "secret --from src --key k",
         "one --from src --also two=src",
     ] {
-        site.works(&format!("leaseward config publish {source} --exclude .git --exclude other"));
+        site.works(&format!("leaseward config publish {source} --exclude other"));
     }
     let cluster = site.program("program", "publisher:library").await;
-    let request = cluster.publish("library").expect("a name").exclude(".git");
+    let request = cluster.publish("library").expect("a name").exclude("other");
     request.directory(site.path("src")).await.expect("published");
     for set in ["app", "dir", "tar", "secret", "one", "two", "library"] {
         assert_eq!(paths(&site, set), INCLUDED, "{set}");
     }
 
-    site.works("leaseward config verify dir --dir src --exclude .git");
-    site.fails("leaseward config verify dir --dir src", ".git/config");
-    site.works("leaseward config publish dir --from src --exclude .git --exclude '!x.bak'");
+    site.works("leaseward config verify dir --dir src --exclude other");
+    site.fails("leaseward config verify dir --dir src", "other");
+    site.works("leaseward config publish dir --from src --exclude other --exclude '!x.bak'");
     site.fails("leaseward config diff dir 1", "A d/x.bak");
     site.works("leaseward config diff dir 1 --exclude d/");
 
@@ -63,10 +63,10 @@ async fn every_source_excludes_the_same_paths() {
 #[tokio::test]
 async fn publish_warns_about_files_that_should_be_excluded() {
     let site = site().await;
-    site.works("mkdir -p src/d/.git; cd src; touch d/.git/config d/.leasewardignore host_a host_b .gitignore");
+    site.works("mkdir src/d; cd src; touch d/.leasewardignore host_a host_b .gitignore");
     site.works(r#"leaseward config policy app 'ignore=["host_*"]'"#);
     let out = site.works("leaseward config publish app --from src 2>&1");
-    for text in ["--exclude .git", "host_a, host_b", "d/.leasewardignore"] {
+    for text in ["host_a, host_b", "d/.leasewardignore"] {
         assert!(out.lines().any(|line| line.starts_with("warning") && line.contains(text)), "{out}");
     }
     let out = site.works("leaseward config publish app --from src --exclude d --exclude 'host_*' 2>&1");

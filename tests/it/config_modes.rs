@@ -1,4 +1,6 @@
-//! A version gives no user more access without a warning.
+//! Publishing gives no user, token or machine more access than the source or the policy did.
+
+use leaseward_state::{Command, SetName};
 
 use crate::config_exclude::{LIVE, site};
 
@@ -31,30 +33,70 @@ async fn world_writable_modes_are_narrowed_from_every_source() {
 }
 
 #[tokio::test]
-async fn file_that_only_its_directory_kept_private_is_named_once() {
+async fn files_of_a_private_directory_stay_private_from_every_source() {
     let site = site().await;
-    let exposed = |command: &str| {
-        let output = site.works(&format!("umask 022; {command} 2>&1"));
-        let warning = output.lines().find(|line| line.contains("has mode 700"));
-        warning.and_then(|line| line.split_once("each member: ")?.1.split(';').next()).map(str::to_owned)
-    };
-    site.works("chmod 700 src; chmod 600 src/a; mkdir -m 700 src/closed; echo 1 >src/closed/key");
-    assert_eq!(exposed("leaseward config publish app --from src"), None);
+    let mode = |path: &str| site.works(&format!("stat -c %a n1/agent/config/{path}"));
+    site.works("chmod 644 src/a; leaseward config publish app --from src; chmod 700 src; tar cf src.tar -C src .");
+    let cluster = site.program("program", "operator").await;
+    let from_library = async |set: &str| cluster.publish(set).expect("a name").directory(site.path("src")).await;
 
-    let member = format!("chmod 700 {LIVE}; echo 1 >{LIVE}/member; leaseward config publish app --from-member n1");
-    for (path, command) in [
-        ("preview", "echo 1 >src/preview; leaseward config publish app --from src --dry-run; rm src/preview; : "),
-        ("dir", "echo 1 >src/dir; leaseward config publish app --from src"),
-        ("tar", "echo 1 >src/tar; tar c -C src . | leaseward config publish app --tar -"),
-        ("put", "leaseward config put app put --from src/dir"),
-        ("member", &member),
-    ] {
-        assert_eq!(exposed(&format!("{{ {command}; }}")).as_deref(), Some(path));
+    // A running program may read the file that is there, so the publisher must decide.
+    for command in ["publish app --from src", "publish app --tar src.tar", "put app a --from src/a"] {
+        site.fails(&format!("leaseward config {command}"), "a program under another user");
     }
-    assert_eq!(exposed("leaseward config publish app --from src"), None);
+    assert!(from_library("app").await.expect_err("it is refused").to_string().contains("chmod 755"));
 
-    site.works(&format!("leaseward config policy app drift=adopt; umask 022; echo 1 >{LIVE}/adopted"));
+    for command in ["publish dir --from src", "publish tar --tar src.tar", "put put a --from src/a"] {
+        let output = site.works(&format!("leaseward config {command} 2>&1"));
+        assert!(output.contains("a program under another user"), "{output}");
+    }
+    from_library("library").await.expect("published");
+    site.works("leaseward config verify dir --dir src; leaseward config put dir text --text 1");
+    site.works("leaseward wait config/library=synced");
+    assert_eq!(["dir/a", "dir/text", "tar/a", "put/a", "library/a"].map(mode), ["600"; 5]);
+    site.works("chmod 755 src; leaseward config publish dir --from src");
+    assert_eq!(mode("dir/a"), "644");
+
+    site.works(&format!(
+        "umask 022; chmod 700 {LIVE}; echo 1 >{LIVE}/b; leaseward config publish app --from-member n1"
+    ));
+    assert_eq!(["app/a", "app/b"].map(mode), ["644", "600"]);
+    site.works(&format!("leaseward config policy app drift=adopt; echo secret >{LIVE}/a"));
     site.until("leaseward config monitor app | grep 'not adopted.*chmod o-r'").await;
-    site.works(&format!("chmod o-r {LIVE}/adopted"));
-    site.until("leaseward config get app adopted").await;
+    site.fails("leaseward config publish app --from-member n1", "chmod go-rwx");
+    site.works(&format!("chmod o-r {LIVE}/a"));
+    site.until("leaseward config get app a | grep secret").await;
+}
+
+#[tokio::test]
+async fn set_reaches_no_further_reader_by_accident() {
+    let site = site().await;
+    site.works("umask 022; mkdir src/@machine=n2 src/.git; echo 1 | tee src/@machine=n2/key src/.git/config");
+    for command in ["publish app --from src", "put app @machine=n2/key --text 1"] {
+        site.fails(&format!("leaseward config {command}"), "overlays=true");
+    }
+    site.works("leaseward config policy app overlays=true; leaseward config publish app --from src --exclude '!.git'");
+    site.until("leaseward status -o json | grep config_exposed").await;
+    site.works("leaseward token create low --role viewer >low");
+    site.fails("LEASEWARD_TOKEN=$(cat low) leaseward config get app .git/config", "LW0403");
+
+    site.works("mkdir -p specs/sets; echo 'drift = \"repair\"' >specs/sets/app.toml");
+    for command in ["config policy app overlays=false", "apply -f specs --dry-run"] {
+        site.fails(&format!("leaseward {command}"), "would get @machine=n2/key of v1");
+    }
+    let (cluster, set) = (site.program("program", "operator").await, SetName::new("app").expect("a name"));
+    let refused = cluster.client().write(Command::PutSet { set, spec: Box::default(), if_version: None }).await;
+    assert!(refused.expect_err("it is refused").to_string().contains("@machine=n2/key"));
+
+    site.works("leaseward config publish app --from src --exclude '@*'; leaseward config policy app overlays=false");
+    site.until("leaseward status -o json >status; ! grep config_exposed status").await;
+    for command in ["rollback app --to 1", "pin app --version 1"] {
+        site.fails(&format!("leaseward config {command}"), "@machine=n2/key");
+    }
+
+    for command in ["config policy app -f specs/sets/app.toml", "apply -f specs"] {
+        site.works("leaseward config policy app members.role=db");
+        site.fails(&format!("unset LEASEWARD_YES; leaseward {command}"), "machines without role=db");
+        site.works(&format!("leaseward {command}"));
+    }
 }

@@ -69,6 +69,7 @@ async fn labels_drive_placement_membership_and_templates_across_a_restart() {
     site.start("n1");
     site.until(&format!("{label} | grep 'zone *west *override *north'")).await;
     assert_eq!(rendered(&site), "west");
+    prints(&site, "leaseward status -o json || true", &["labels_ignored"]);
     for (flag, expected) in [("--remove", "none"), ("--reset", "north")] {
         site.works(&format!("{label} {flag} zone"));
         assert_eq!(rendered(&site), expected);

@@ -10,6 +10,7 @@ mod delta_commit;
 mod deltas;
 mod disk_full;
 mod durable_store;
+pub(crate) mod exposure;
 mod forward;
 mod gc_pins;
 mod in_flight;
@@ -233,6 +234,7 @@ pub struct QuorumContent {
     /// The manifests that were logged as incomplete on this node, each with the error code.
     logged_missing: Arc<Mutex<BTreeSet<(Digest, String)>>>,
     lost: Arc<lost::LostVersions>,
+    exposures: Arc<exposure::Exposures>,
 }
 
 impl QuorumContent {
@@ -259,6 +261,7 @@ impl QuorumContent {
             backups: Arc::default(),
             logged_missing: Arc::default(),
             lost: Arc::default(),
+            exposures: Arc::default(),
         }
     }
 

@@ -18,6 +18,7 @@ pub use crate::client::cluster_id::{pin_conflict, read_id};
 use crate::client::keepalive::{Keeper, KeeperOptions};
 pub use crate::client::lockout::{Admission, lockout_repair, try_certificate};
 use crate::cluster::{self, Cluster};
+pub use crate::config::leader::adopt::member_private_mode;
 pub use crate::notify::leader::{LostVersions, run_notifications};
 pub use crate::notify::term::Sender;
 pub use crate::problems::links::watch_links;

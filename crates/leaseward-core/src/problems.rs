@@ -12,6 +12,7 @@
 
 pub(crate) mod advice;
 mod backups;
+mod exposure;
 mod fence_check;
 pub(crate) mod fencing;
 pub(crate) mod kinds;
@@ -65,6 +66,7 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     problems.extend(backups::find(survey, now_ms));
     problems.extend(objects::machines(replica, state));
     problems.extend(objects::config(state, sources.lost_versions));
+    problems.extend(exposure::find(replica, state));
     problems.extend(services::find(state));
     problems.extend(objects::others(state, now_ms));
     problems.extend(tokens::find(survey, state, now_ms));

@@ -20,6 +20,8 @@
 pub(crate) mod apply;
 pub(crate) mod command;
 pub mod delta;
+#[doc(hidden)]
+pub mod exposure;
 pub(crate) mod extension;
 pub mod hook;
 pub(crate) mod inputs;
@@ -280,14 +282,6 @@ pub fn check_link(path: &str, target: &str) -> Result<(), BadPath> {
 }
 
 impl Manifest {
-    /// Returns whether some users of a member cannot read this file: it is not world-readable, or is in a directory
-    /// that is not world-searchable.
-    #[must_use]
-    pub fn is_private(&self, path: &str) -> bool {
-        let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
-        ends.filter_map(|end| self.entry(&path[..end])).any(|entry| entry.node.is_private())
-    }
-
     /// Returns the entry at a path. The paths must be sorted, as [`Manifest::check`] requires.
     #[must_use]
     pub fn entry(&self, path: &str) -> Option<&ManifestEntry> {

@@ -7,6 +7,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::doc::document;
+use crate::feature::SAFE_DEFAULTS;
+
 /// Where a machine's labels come from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabelSources {
@@ -23,8 +26,21 @@ pub struct LabelChange {
     pub set: BTreeMap<String, String>,
     /// Labels to remove, even if the agent declares them.
     pub remove: BTreeSet<String>,
-    /// Labels that follow the agent's settings again.
+    /// Labels that take the values that the agent declares now.
     pub reset: BTreeSet<String>,
+}
+
+impl LabelChange {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &String> {
+        self.set.keys().chain(&self.remove).chain(&self.reset)
+    }
+}
+
+document! {
+    /// The labels that were edited in an enrolled machine's settings, and on which no operator has decided since.
+    pub(crate) struct IgnoredLabels {
+        pub(crate) keys: BTreeSet<String> = since SAFE_DEFAULTS,
+    }
 }
 
 impl fmt::Display for LabelChange {

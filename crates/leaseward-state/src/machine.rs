@@ -19,7 +19,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::drain::{DrainOutcome, DrainProgress};
-use crate::label::LabelSources;
+use crate::label::{IgnoredLabels, LabelSources};
 use crate::name::MachineName;
 use crate::network::NetworkReport;
 use crate::server::FenceLevel;
@@ -105,6 +105,7 @@ pub(crate) struct Machines {
     all: Table<MachineName, Arc<Machine>>,
     /// Only for machines with overrides.
     labels: Table<MachineName, Arc<LabelSources>>,
+    ignored_labels: Table<MachineName, Arc<IgnoredLabels>>,
     /// The latest report of each machine's session, with its sequence number.
     networks: Table<MachineName, (u64, Arc<NetworkReport>)>,
     disks: Table<MachineName, Arc<disk::DiskStatus>>,

@@ -72,7 +72,8 @@ pub mod internal {
     pub use crate::member::template::syntax::has_syntax;
     pub use crate::origin::Origin;
     pub use crate::patterns::exclude::skip_ignored_special_files;
-    pub use crate::scan::modes::{narrow_modes, narrow_scanned, narrowed_mode, private_mode, readable_files};
+    pub use crate::scan::modes::{narrow_modes, narrow_scanned, narrowed_mode, private_mode};
+    pub use crate::scan::top::{SourceKind, SourceTop, mode_within};
     pub use crate::scan::{paths_with_acl, resolve_source};
     pub use crate::work_files::is_work_file;
 }

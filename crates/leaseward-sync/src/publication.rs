@@ -1,12 +1,14 @@
 //! The rules for a new version, shared by the command line, the HTTP API and the library.
 //!
-//! Invariant: in an encrypted set every file is encrypted, and members can decrypt them all.
+//! Invariants:
+//! - In an encrypted set every file is encrypted, and members can decrypt them all.
+//! - Only a set with overlays gets files in overlay directories.
 
 pub mod edit;
 pub mod encrypt;
 
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::config::{Digest, ManifestNode};
+use leaseward_state::config::{Digest, Manifest, ManifestNode};
 use leaseward_state::{Code, SetName};
 
 use crate::format::secret::is_sealed;
@@ -26,7 +28,7 @@ pub struct Rejection {
 }
 
 impl Rejection {
-    fn new(code: Code, what: impl Into<String>) -> Self {
+    pub(crate) fn new(code: Code, what: impl Into<String>) -> Self {
         Self { code: code.as_str(), what: what.into(), hint: None }
     }
 
@@ -39,6 +41,19 @@ impl From<crate::Error> for Rejection {
     fn from(error: crate::Error) -> Self {
         Self { code: error.code(), what: error.to_string(), hint: None }
     }
+}
+
+/// Checks a new version of a set whose policy has this value of `overlays`.
+///
+/// # Errors
+/// `LW0101` if every member would get a file that is meant for some of them.
+pub fn check_overlays(set: &str, overlays: bool, version: &Manifest) -> Result<(), Rejection> {
+    let Some(path) = version.overlay_file().filter(|_| !overlays) else { return Ok(()) };
+    let reason = format!(
+        "config/{set} has no overlays, so every member would get {path}: run `leaseward config policy {set} \
+         overlays=true` first, or leave that directory out"
+    );
+    Err(Rejection::new(Code::Invalid, reason))
 }
 
 /// Checks a version of a set that has a key. `blob` returns `None` for a blob that is missing. Its file passes, so the

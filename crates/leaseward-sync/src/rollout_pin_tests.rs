@@ -115,7 +115,8 @@ fn briefly_empty_set_does_not_skip_the_bake() {
     let spec = SetSpec::clone(&cluster.state.set(&app()).unwrap().spec);
     let mistyped = SetSpec { members: [("role".into(), "typo".into())].into(), ..spec.clone() };
     for (spec, next) in [(mistyped.clone(), "wait"), (spec, "wait 1000 ms"), (mistyped, "wait")] {
-        cluster.done(Command::PutSet { set: app(), spec: Box::new(spec), if_version: None });
+        let if_version = Some(cluster.state.set(&app()).unwrap().spec_version);
+        cluster.done(Command::PutSet { set: app(), spec: Box::new(spec), if_version });
         assert_eq!(cluster.step(0), next);
     }
     cluster.publish();
@@ -131,7 +132,8 @@ fn version_published_without_members_waits_for_its_canary() {
     cluster.done(Command::PutSet { set: app(), spec: Box::new(mistyped), if_version: None });
     cluster.publish();
     assert_eq!(cluster.step(0), "wait");
-    cluster.done(Command::PutSet { set: app(), spec: Box::new(spec), if_version: None });
+    let if_version = Some(cluster.state.set(&app()).unwrap().spec_version);
+    cluster.done(Command::PutSet { set: app(), spec: Box::new(spec), if_version });
     assert_eq!(cluster.step(0), "m1");
 }
 

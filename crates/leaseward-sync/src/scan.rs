@@ -12,6 +12,7 @@
 
 pub(crate) mod modes;
 pub(crate) mod stat_cache;
+pub(crate) mod top;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;

@@ -36,8 +36,8 @@ pub(crate) enum MachineCommand {
     },
     /// Show, set or remove a machine's labels.
     ///
-    /// Changes are stored in the cluster and survive agent restarts. They take precedence over `machine.labels` in the
-    /// agent's settings until --reset.
+    /// Changes are stored in the cluster and survive agent restarts. `machine.labels` in the agent's settings gives a
+    /// machine its first labels; a later edit there counts only once you accept it with --reset.
     ///
     /// Servers that no longer match move if they can. The machine joins, leaves and renders config sets at once,
     /// without a rollout. Use --dry-run to see the effects first.
@@ -53,7 +53,7 @@ pub(crate) enum MachineCommand {
         /// Label to remove, even if the agent's settings have it; repeat for several.
         #[arg(long, value_name = "KEY")]
         remove: Vec<String>,
-        /// Label that follows the agent's settings again; repeat for several.
+        /// Label that takes its current value from the agent's settings; repeat for several.
         #[arg(long, value_name = "KEY")]
         reset: Vec<String>,
     },

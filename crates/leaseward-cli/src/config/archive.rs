@@ -269,7 +269,7 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
         let mut entry = entry?;
         let (kind, path) = (entry.header().entry_type(), unpacked_path(&entry.path_bytes()).unwrap_or_default());
         if path.is_empty() && is_directory(&entry) {
-            // The top directory's mode is not published, but shows whether the files were private.
+            // The top directory's mode decides whether the files are private.
             directories.insert(path.clone(), entry.header().mode()? & 0o777 | 0o700);
         }
         if kind.is_pax_global_extensions() || is_pipe_or_device(kind) || path.is_empty() {

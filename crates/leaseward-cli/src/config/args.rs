@@ -174,6 +174,8 @@ pub(crate) enum ConfigCommand {
     ///
     /// Run without KEY=VALUE to list the keys. Example settings: drift=repair, rollout.canaries=1,
     /// check.command='["nginx","-t"]'.
+    ///
+    /// A change of `members` that could give the set's files to further machines needs confirmation.
     #[command(after_help = "Examples:\n  \
             leaseward config policy app\n  \
             leaseward config policy app drift=repair rollout.canaries=1")]
@@ -292,7 +294,7 @@ pub(crate) struct PublishArguments {
     #[arg(long, value_name = "SET=DIR", requires = "from", conflicts_with_all = ["tar", "from_member"])]
     pub(crate) also: Vec<String>,
     /// Leave out paths that match this gitignore pattern; repeat for several. Applies after the source's
-    /// .leasewardignore.
+    /// .leasewardignore. Repositories such as .git are always left out, unless a pattern such as '!.git' includes them.
     #[arg(long, value_name = "PATTERN")]
     pub(crate) exclude: Vec<String>,
     /// Create no version if the latest one is identical.
@@ -329,7 +331,8 @@ pub(crate) struct PutArguments {
     /// Remove the path and everything under it.
     #[arg(long, conflicts_with_all = ["from", "text"])]
     pub(crate) remove: bool,
-    /// Permission bits of the file, in octal.
+    /// Permission bits of the file, in octal. Default: its current ones, or those of --from. Otherwise 644, or 600 if
+    /// all files of the set are private.
     #[arg(long)]
     pub(crate) mode: Option<String>,
     /// Read changes from a file with one JSON object per line: {"path": …, "content": …} or {"path": …, "remove":

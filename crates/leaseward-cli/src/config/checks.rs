@@ -26,10 +26,9 @@ const NAMED_MAX: usize = 10;
 
 /// Warns about files that probably should have been excluded.
 pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a str>, ignore: &Patterns) {
-    let (mut has_git, mut ignored, mut nested) = (false, Vec::new(), Vec::new());
+    let (mut ignored, mut nested) = (Vec::new(), Vec::new());
     let (mut temporary, no_files) = (Vec::new(), Manifest::default());
     for path in paths {
-        has_git = has_git || path.contains(".git") && path.split('/').any(|part| part == ".git");
         if ignore.ignores(path) {
             ignored.push(path);
         }
@@ -41,12 +40,6 @@ pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a st
         }
     }
 
-    if has_git {
-        note!(
-            "warning: {set}: .git goes to every member, with its history and any credentials; to leave it out, use \
-             --exclude .git or {IGNORE_FILE}"
-        );
-    }
     if !ignored.is_empty() {
         note!(
             "warning: {set}: files that match `ignore` still go to every member that has no copy of its own: {}; to \

@@ -17,7 +17,7 @@ use leaseward_state::Code;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{BadPath, Manifest, ManifestEntry, ManifestNode, Xattrs};
 use leaseward_state::text::counted;
-use leaseward_sync::internal::{Origin, narrowed_mode};
+use leaseward_sync::internal::{Origin, SourceTop, narrowed_mode};
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::{ScanRules, digest_of, write_xattrs};
 use serde_json::json;
@@ -283,12 +283,21 @@ pub(super) async fn verify(
         mode: permissions::mode_of(entry).map(|mode| format!("{:o}", narrowed_mode(mode))),
         ..entry.clone()
     };
+    let mut private = scanned.manifest().clone();
+    SourceTop::of(dir, false).narrow(&mut private, &Manifest::default())?;
+    let as_private = |entry: &FileEntry| match private.entry(&entry.path).map(|found| &found.node) {
+        Some(ManifestNode::File { mode: kept, .. }) => {
+            FileEntry { mode: Some(format!("{:o}", mode(entry) & kept)), ..entry.clone() }
+        }
+        _ => entry.clone(),
+    };
     let mut record = |difference: &str, path: &str| differences.push((difference.to_owned(), path.to_owned()));
     for (path, actual) in &local {
         match published.remove(path.as_str()) {
             None => record("extra", path),
             Some(expected) if expected == actual => {}
             Some(expected) if is_source && *expected == as_narrowed(actual) => narrowed.push(path.as_str()),
+            Some(expected) if is_source && *expected == as_private(&as_narrowed(actual)) => {}
             Some(expected) if expected.digest != actual.digest || expected.kind != actual.kind => {
                 record("content", path);
             }

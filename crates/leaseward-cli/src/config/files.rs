@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use leaseward_http::internal::ConfigSet;
 use leaseward_http::limits::BLOB_BYTES_MAX;
-use leaseward_http::model::{ChangeFiles, ConfigVersion, FileChange, FileKind, RolloutView};
+use leaseward_http::model::{ChangeFiles, ConfigVersion, FileChange, RolloutView};
 use leaseward_state::Code;
 use leaseward_sync::format::secret::Key;
 use leaseward_sync::internal::Acl;
@@ -96,7 +96,7 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
         (Some(batch), _) => read_batch(&batch)?,
         (None, Some(path)) => {
             let mode = match (mode, &from) {
-                (None, Some(from)) => new_file_mode(session, &set, &path, from).await?,
+                (None, Some(from)) => mode_from_source(session, &set, &path, from).await?,
                 (mode, _) => mode,
             };
             let bytes = match (from, text) {
@@ -154,8 +154,8 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
     report_published(session, &set, &version).await
 }
 
-/// Returns the mode of `from`, if that is a regular file and the set has no file at `path` yet.
-async fn new_file_mode(session: &Session, set: &str, path: &str, from: &Path) -> Result<Option<String>, Diagnostic> {
+/// Returns the mode that `from` gives to `path`, if it is a regular file and the set has no file there yet.
+async fn mode_from_source(session: &Session, set: &str, path: &str, from: &Path) -> Result<Option<String>, Diagnostic> {
     if from == Path::new("-") {
         return Ok(None);
     }
@@ -164,18 +164,18 @@ async fn new_file_mode(session: &Session, set: &str, path: &str, from: &Path) ->
         return Ok(None);
     }
     let config_set = not_found_as_none(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
-    if let Some(newest) = config_set.and_then(|config_set| config_set.newest) {
-        let entries = listing(session, set, newest.version).await?.entries;
-        if entries.iter().any(|entry| entry.path == path && entry.kind == FileKind::File) {
-            return Ok(None);
-        }
-    }
-    let mut mode = source.mode() & 0o777;
-    if let Some(acl) = Acl::of(std::fs::File::open(from).map_err(failed(from))?, from).map_err(refused)? {
+    let entries = match config_set.and_then(|config_set| config_set.newest) {
+        Some(newest) => listing(session, set, newest.version).await?.entries,
+        None => Vec::new(),
+    };
+    let acl = Acl::of(std::fs::File::open(from).map_err(failed(from))?, from).map_err(refused)?;
+    let mode = source.mode() & 0o777;
+    let mode = acl.as_ref().map_or(mode, |acl| acl.published_mode(mode));
+    let mode = permissions::mode_for_put((set, &entries), path, from, mode)?;
+    if acl.is_some() && mode.is_some() {
         super::checks::warn_about_acls(set, &[path]);
-        mode = acl.published_mode(mode);
     }
-    Ok(Some(format!("{:03o}", permissions::mode_of_new_file(set, path, from, mode))))
+    Ok(mode.map(|mode| format!("{mode:03o}")))
 }
 
 /// Warns that a change of single files builds on a version whose rollout was halted by an operator or a rejection.

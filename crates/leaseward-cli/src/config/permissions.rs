@@ -1,23 +1,15 @@
-//! Tells a publisher when a version gives more users access to a file.
-//!
-//! Invariant: nothing here fails a publish, because a script has to keep working.
+//! Chooses the mode of a file that `put` reads, and tells a publisher about modes that change.
 
-use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use leaseward_http::model::{FileChange, FileDiff, FileEntry, FileKind};
-use leaseward_sync::internal::{narrowed_mode, private_mode};
+use leaseward_state::Code;
+use leaseward_sync::internal::{mode_within, narrowed_mode};
 
 use super::checks::format_paths;
+use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
-
-/// A source whose own mode keeps files private. A version does not store that mode.
-pub(super) struct PrivateSource {
-    /// How the user knows the source, with its mode.
-    pub(super) description: String,
-    /// The files that every user can read in the version.
-    pub(super) readable: BTreeSet<String>,
-}
 
 fn octal(mode: Option<&String>) -> Option<u32> {
     u32::from_str_radix(mode?, 8).ok()
@@ -27,14 +19,13 @@ pub(super) fn mode_of(entry: &FileEntry) -> Option<u32> {
     octal(entry.mode.as_ref())
 }
 
-/// Returns the files of a listing that every user can read.
-pub(super) fn readable_in(entries: &[FileEntry]) -> BTreeSet<String> {
-    let lacks = |entry: &FileEntry, bit: u32| mode_of(entry).is_some_and(|mode| mode & bit == 0);
-    let closed = entries.iter().filter(|entry| entry.kind == FileKind::Directory && lacks(entry, 0o001));
-    let closed: BTreeSet<&Path> = closed.map(|entry| Path::new(&entry.path)).collect();
-    let files = entries.iter().filter(|entry| entry.kind == FileKind::File && !lacks(entry, 0o004));
-    let reachable = files.filter(|entry| !Path::new(&entry.path).ancestors().any(|above| closed.contains(above)));
-    reachable.map(|entry| entry.path.clone()).collect()
+/// Returns whether every user can read a file of a listing.
+fn is_readable(entries: &[FileEntry], path: &str) -> bool {
+    let is_open = |entry: &FileEntry| {
+        let bit = if entry.kind == FileKind::Directory { 0o001 } else { 0o004 };
+        mode_of(entry).is_none_or(|mode| mode & bit != 0)
+    };
+    entries.iter().filter(|entry| Path::new(path).starts_with(&entry.path)).all(is_open)
 }
 
 /// Warns that these world-writable paths are published with narrower modes.
@@ -49,8 +40,8 @@ pub(super) fn warn_about_narrowed(set: &str, paths: &[impl std::borrow::Borrow<s
 }
 
 /// Warns about the paths that `changes` open to more users.
-pub(super) fn warn_about_access(set: &str, changes: &[FileDiff], source: Option<&PrivateSource>) {
-    let (mut widened, mut exposed) = (Vec::new(), Vec::new());
+pub(super) fn warn_about_access(set: &str, changes: &[FileDiff]) {
+    let mut widened = Vec::new();
     for FileDiff { path, old, new, .. } in changes {
         let Some((new, mode)) = new.as_ref().and_then(|new| Some((new, mode_of(new)?))) else { continue };
         let before = old.as_ref().filter(|old| old.kind == new.kind).and_then(mode_of);
@@ -59,40 +50,52 @@ pub(super) fn warn_about_access(set: &str, changes: &[FileDiff], source: Option<
         if let Some(before) = before.filter(|before| mode & !before & access != 0) {
             widened.push(format!("{path} ({before:o} → {mode:o})"));
         }
-        if source.is_some_and(|source| source.readable.contains(path)) && before.is_none_or(|old| old & 0o004 == 0) {
-            exposed.push(path.as_str());
-        }
     }
 
     if !widened.is_empty() {
         note!("warning: {set}: this version has wider modes: {}", format_paths(&widened));
     }
-    if let Some(source) = source {
-        warn_about_exposed(set, &source.description, &exposed);
-    }
 }
 
-fn warn_about_exposed(set: &str, source: &str, paths: &[&str]) {
-    if !paths.is_empty() {
+/// Returns the mode with which `put` stores `source`, whose own is `mode`, at `path` among the set's `entries`. `None`
+/// keeps the mode of the file that is there.
+///
+/// # Errors
+/// If the source is private, and every user can read the file that it replaces.
+pub(super) fn mode_for_put(
+    (set, entries): (&str, &[FileEntry]),
+    path: &str,
+    source: &Path,
+    mode: u32,
+) -> Result<Option<u32>, Diagnostic> {
+    let directory = source.canonicalize().ok().and_then(|source| source.parent()?.metadata().ok());
+    let kept = mode_within(narrowed_mode(mode), directory.map_or(0o700, |directory| directory.mode()));
+
+    if let Some(old) = entries.iter().find(|entry| entry.path == path && entry.kind == FileKind::File) {
+        if kept & 0o004 != 0 || !is_readable(entries, path) {
+            return Ok(None);
+        }
+        let source = source.display();
+        let message = format!("{source} or its directory is private, but every user can read {path} in {set}");
+        return Err(Diagnostic::new(Code::Invalid, message)
+            .hint(format!(
+                "--mode {:o}      keep it readable, for a program under another user",
+                mode_of(old).unwrap_or(0o644)
+            ))
+            .hint(format!("--mode {kept:o}      make it private")));
+    }
+
+    if kept != narrowed_mode(mode) {
         note!(
-            "warning: {set}: {source}, but a version does not store that mode, so these files are readable with any \
-             token and by the users of each member: {}; to keep a file private, run `chmod o-r` on it",
-            format_paths(paths)
+            "{set}: the directory of {} is private, so {path} gets mode {kept:o}; for a program under another user, \
+             pass --mode {:o}",
+            source.display(),
+            narrowed_mode(mode)
         );
-    }
-}
-
-/// Returns the mode for a file that `put` adds from `source`, whose own is `mode`.
-pub(super) fn mode_of_new_file(set: &str, path: &str, source: &Path, mode: u32) -> u32 {
-    if narrowed_mode(mode) != mode {
+    } else if kept != mode {
         warn_about_narrowed(set, &[path], &format!("--mode {mode:o}"));
     }
-    if let Some(directory) = source.canonicalize().ok().as_deref().and_then(Path::parent)
-        && let Some(private) = private_mode(directory).filter(|_| mode & 0o004 != 0)
-    {
-        warn_about_exposed(set, &format!("{} has mode {private:o}", directory.display()), &[path]);
-    }
-    narrowed_mode(mode)
+    Ok(Some(kept))
 }
 
 /// Warns about files that the user makes world-writable on purpose.

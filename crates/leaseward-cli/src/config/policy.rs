@@ -3,9 +3,10 @@
 use std::io::{IsTerminal as _, stdin};
 use std::path::{Path, PathBuf};
 
-use leaseward_http::internal::{ConfigSet, SetPolicy};
+use leaseward_http::internal::{ConfigSet, Reason, SetPolicy};
 use leaseward_http::model::{PinView, Problem, Resync, SteerRollout, SteerWord, Unpin};
 use leaseward_state::Code;
+use leaseward_state::config::spec::SetSpec;
 use leaseward_sync::format::secret::Key;
 use reqwest::Method;
 use toml::Value;
@@ -76,6 +77,7 @@ pub(super) async fn policy(
     }
     let policy = SetPolicy::from_toml(&text).map_err(diagnostic)?;
 
+    let added = live.as_ref().and_then(|before| SetSpec::from(before).members_added_by(&SetSpec::from(&policy)));
     if let Some(file) = file
         && text.parse::<toml::Table>().is_ok_and(|table| table.is_empty())
     {
@@ -83,6 +85,8 @@ pub(super) async fn policy(
             "{} is empty: this resets the policy of {set}, so every machine gets the set, without hooks or `ignore`.",
             crate::spec_file::origin(&file)
         ))?;
+    } else if let Some(added) = &added {
+        session.confirm(&format!("With the new `members`, the files of {set} also go to {added}."))?;
     }
 
     checks::warn_about_selectors(session, set, &policy).await;
@@ -103,7 +107,14 @@ pub(super) async fn policy(
         0 => ("If-None-Match", "*".to_owned()),
         version => ("If-Match", format!("\"v{version}\"")),
     };
-    let _: SetPolicy = session.api.send(Method::PUT, &route, Some(&policy), &[condition]).await?;
+    let headers = [condition];
+    match session.api.send::<SetPolicy>(Method::PUT, &route, Some(&policy), &headers).await {
+        // Older nodes refuse this parameter, so it is sent only when needed.
+        Err(error) if error.reason == Some(Reason::WiderMembers) && added.is_some() => {
+            session.api.send(Method::PUT, route.with("widen_members", true), Some(&policy), &headers).await?
+        }
+        sent => sent?,
+    };
     note!("✓ policy v{} of {set}", version + 1);
     Ok(())
 }

@@ -11,24 +11,25 @@ use leaseward_state::config::spec::{DrainRule, SetSpec};
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::text::counted;
 use leaseward_sync::ScanRules;
+use leaseward_sync::format::manifest;
 use leaseward_sync::internal::{
-    Origin, narrow_scanned, paths_with_acl, private_mode, readable_files, resolve_source, skip_ignored_special_files,
+    Origin, SourceTop, narrow_scanned, paths_with_acl, resolve_source, skip_ignored_special_files,
 };
 use leaseward_sync::patterns::{Excludes, Patterns};
+use leaseward_sync::publication::check_overlays;
 use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
 
 use super::contents::read_key;
 use super::diff::differences;
 use super::local_files::refused;
-use super::permissions::{self, PrivateSource};
 use super::query::{config_set, listing, policy};
 use super::secrets::check_policy_key;
 use super::upload::{PreparedPublish, Tree};
-use super::{checks, origin, plan};
+use super::{checks, origin, permissions, plan, render};
 use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::progress;
+use crate::output::printer::{note, progress};
 use crate::session::Session;
 use crate::unfinished::TempPath;
 
@@ -62,7 +63,6 @@ pub(super) struct NewVersion {
     from: PathBuf,
     policy: SetPolicy,
     origin: Option<Origin>,
-    private_source: Option<PrivateSource>,
     /// Whether a preview has given the warnings that depend on the replaced version.
     was_previewed: bool,
     /// The encrypted copy, which must outlive the upload.
@@ -82,7 +82,7 @@ impl NewVersion {
         if !self.was_previewed {
             let changes = match changes_of(session, &self.set, version).await {
                 Some(changes) => changes,
-                None if self.private_source.is_none() && links(self.upload.tree()).all(|(_, to)| to.is_none()) => {
+                None if links(self.upload.tree()).all(|(_, to)| to.is_none()) => {
                     return;
                 }
                 None => differences(&[], &entries(self.upload.tree())),
@@ -95,7 +95,7 @@ impl NewVersion {
         let entries: Vec<_> = links(self.upload.tree()).collect();
         checks::warn_about_links(&self.set, (&entries, changes), Some(&self.from), &self.policy);
         if self.sealed.is_none() {
-            permissions::warn_about_access(&self.set, changes, self.private_source.as_ref());
+            permissions::warn_about_access(&self.set, changes);
         }
     }
 
@@ -186,6 +186,17 @@ pub(super) async fn prepare_directory(
     if sealed.is_none() && !options.keep_modes {
         permissions::warn_about_narrowed(set, &narrow_scanned(&mut tree.scanned), "--keep-modes");
     }
+    check_overlays(set, policy.overlays, tree.scanned.manifest())?;
+    let mut top = SourceTop::of(from, origin.is_some());
+    if options.is_unpacked {
+        top.name = "the archive's top directory".into();
+    }
+    if sealed.is_none()
+        && top.keeps_private(tree.scanned.manifest())
+        && let Some(message) = top.narrow_scanned(&mut tree.scanned, &replaced_tree(session, set).await?)?
+    {
+        note!("{set}: {message}");
+    }
     let upload = PreparedPublish::new(&session.api, set, tree).await?;
     let manifest = upload.manifest().to_string();
     checks::warn_about_selectors(session, set, &policy).await;
@@ -221,14 +232,8 @@ pub(super) async fn prepare_directory(
     }
     checks::warn_about_paths(set, files(upload.tree()), &Patterns::new(&policy.stored_ignore()).unwrap_or_default());
 
-    let source = if options.is_unpacked { "the archive's top directory".into() } else { from.display().to_string() };
-    let private_source = private_mode(from).map(|mode| PrivateSource {
-        description: format!("{source} has mode {mode:o}"),
-        readable: readable_files(upload.tree()).map(str::to_owned).collect(),
-    });
     let (set, from) = (set.to_owned(), from.to_owned());
-    let mut version =
-        NewVersion { upload, parent, set, from, policy, origin, private_source, was_previewed: false, sealed };
+    let mut version = NewVersion { upload, parent, set, from, policy, origin, was_previewed: false, sealed };
     version.confirm(session).await?;
     Ok(Prepared::New(Box::new(version)))
 }
@@ -267,6 +272,12 @@ pub(super) fn files(tree: &Manifest) -> impl Iterator<Item = &str> {
 /// Returns the version that the next one replaces.
 pub(super) async fn replaced_version(session: &Session, set: &str) -> Result<Option<ConfigVersion>, Diagnostic> {
     Ok(config_set(session, set).await?.and_then(|set| set.newest))
+}
+
+/// Returns the files of the version that the next one replaces.
+async fn replaced_tree(session: &Session, set: &str) -> Result<Manifest, Diagnostic> {
+    let Some(newest) = replaced_version(session, set).await? else { return Ok(Manifest::default()) };
+    manifest::decode(&render::blob(session, &newest.manifest).await?).map_err(refused)
 }
 
 /// As [`confirm_empty`], for a directory that holds only ignored files, such as those that a program wrote.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use leaseward_http::internal::{MemberDirectory, MemberFiles, Reason};
+use leaseward_http::internal::{MemberFiles, Reason};
 use leaseward_http::model::{AdoptFiles, ConfigVersion, MemberSyncList};
 use leaseward_state::Code;
 use leaseward_sync::patterns::Patterns;
@@ -11,10 +11,9 @@ use reqwest::Method;
 use super::files::report_published;
 use super::multi_publish::{self, Part};
 use super::output::version_columns;
-use super::permissions::{self, PrivateSource};
 use super::prepare::{Options, Prepared, changes_of, confirm_empty, prepare_directory, replaced_version};
 use super::query::{listing, policy};
-use super::{archive, checks, diff, origin, wait};
+use super::{archive, checks, diff, origin, permissions, wait};
 use crate::api::route::Route;
 use crate::args::PublishArguments;
 use crate::output::diagnostic::Diagnostic;
@@ -92,7 +91,7 @@ async fn adopt(session: &Session, set: &str, mut request: AdoptFiles, options: &
 
     // The voter narrows the modes, and the member then loses them. Only an operator may list them first.
     let files = Route::set(set)?.then("members").then(&request.machine).then("files");
-    let on_disk: Option<MemberFiles> = if options.keep_modes { None } else { session.api.get(files).await.ok() };
+    let on_disk: Option<MemberFiles> = session.api.get(files).await.ok();
 
     let mut adopted = session.api.call(Method::POST, &route, Some(&request)).await;
     if adopted.as_ref().is_err_and(|error| error.reason == Some(Reason::EmptyTree)) {
@@ -130,23 +129,26 @@ async fn warn_about_adopted(
 ) -> Result<(), Diagnostic> {
     let entries = listing(session, set, version).await?.entries;
     let unpublished = on_disk.map(|on_disk| diff::differences(&on_disk.entries, &entries)).unwrap_or_default();
-    let is_open = |entry: &Option<_>| entry.as_ref().and_then(permissions::mode_of).map(|mode| mode & 0o002 != 0);
-    let narrowed = unpublished.iter().filter(|it| (is_open(&it.old), is_open(&it.new)) == (Some(true), Some(false)));
-    permissions::warn_about_narrowed(set, &narrowed.map(|it| it.path.as_str()).collect::<Vec<_>>(), "--keep-modes");
+    let without = |bit: u32| -> Vec<&str> {
+        let has = |entry: &Option<_>| entry.as_ref().and_then(permissions::mode_of).map(|mode| mode & bit != 0);
+        let narrowed = unpublished.iter().filter(|it| (has(&it.old), has(&it.new)) == (Some(true), Some(false)));
+        narrowed.map(|it| it.path.as_str()).collect()
+    };
+    permissions::warn_about_narrowed(set, &without(0o002), "--keep-modes");
+    if let private @ [_, ..] = &without(0o004)[..] {
+        note!(
+            "{set}: the set's directory on {machine} is private, so these files are too: {}; for a program under \
+             another user, run `leaseward config put {set} PATH --mode 644`",
+            checks::format_paths(private)
+        );
+    }
 
     // A member sends no ignored files.
     checks::warn_about_paths(set, entries.iter().map(|entry| entry.path.as_str()), &Patterns::default());
     let changes = changes_of(session, set, version).await.unwrap_or_else(|| diff::differences(&[], &entries));
     let links: Vec<_> = entries.iter().map(|entry| (entry.path.as_str(), entry.target.as_deref())).collect();
     checks::warn_about_links(set, (&links, &changes), None, &policy(session, set).await?);
-
-    let route = Route::set(set)?.then("members").then(machine).then("directory");
-    let directory: Option<MemberDirectory> = session.api.get(route).await.ok();
-    let private_source = directory.and_then(|MemberDirectory { path, private_mode }| {
-        let description = format!("{path} has mode {} on {machine}", private_mode?);
-        Some(PrivateSource { description, readable: permissions::readable_in(&entries) })
-    });
-    permissions::warn_about_access(set, &changes, private_source.as_ref());
+    permissions::warn_about_access(set, &changes);
     Ok(())
 }
 

@@ -165,7 +165,7 @@ async fn render<T: Send + 'static>(
     }
 }
 
-async fn blob(session: &Session, digest: &str) -> Result<Vec<u8>, Diagnostic> {
+pub(super) async fn blob(session: &Session, digest: &str) -> Result<Vec<u8>, Diagnostic> {
     let bytes = session.api.get_bytes(Route::from("/v1/blobs").then(digest)).await?;
     if digest_of(&bytes).to_string() != digest {
         return Err(Diagnostic::new(Code::DigestMismatch, format!("downloaded blob {digest} is damaged"))

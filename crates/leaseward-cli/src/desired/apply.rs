@@ -104,8 +104,10 @@ impl Job<'_> {
             .filter(|planned| planned.from.is_some())
             .map(|planned| specs.restart_time(&planned.server));
         let stops = stops.max().unwrap_or_default() + services.items.iter().map(cycle_time).max().unwrap_or_default();
-        commit(&self.apply_session.extended(async { stops }).await, &request(changes, self.revision, self.force))
-            .await?;
+        // The user has confirmed the plan.
+        let widen_members = !plan.wider_members.is_empty();
+        let request = ApplySpecs { widen_members, ..request(changes, self.revision, self.force) };
+        commit(&self.apply_session.extended(async { stops }).await, &request).await?;
         note!("✓ applied {}", counted(changes.len(), "change"));
         if session.global.no_wait {
             return Ok(());
@@ -183,7 +185,7 @@ fn request(changes: &[&Difference], revision: Wide, force: bool) -> ApplySpecs {
         }),
         remove: change.file.is_none(),
     });
-    ApplySpecs { revision, max_ttl, force, changes: changes.collect() }
+    ApplySpecs { revision, max_ttl, force, widen_members: false, changes: changes.collect() }
 }
 
 /// Returns the plan, or one error that lists every refusal.
@@ -213,7 +215,8 @@ async fn plan(session: &Session, request: &ApplySpecs, changes: &[&Difference]) 
 
 fn show(session: &Session, changes: &[&Difference], plan: &ApplyPlan) -> Result<(), Diagnostic> {
     plan.warnings.iter().for_each(|warning| note!("warning: {warning}"));
-    let effects = plan.servers.iter().map(|planned| &planned.sentence).chain(&plan.interruptions);
+    let effects =
+        plan.servers.iter().map(|planned| &planned.sentence).chain(&plan.interruptions).chain(&plan.wider_members);
     if matches!(session.output, Output::Table | Output::Wide) {
         changes.iter().for_each(|change| line(&format!("{} {}", change.action(), change.object())));
         effects.for_each(|effect| line(&format!("  {effect}")));
@@ -233,7 +236,7 @@ fn interruptions(plan: &ApplyPlan) -> Vec<String> {
     let servers = plan.servers.iter().filter(|planned| planned.from.is_some());
     let servers = servers
         .map(|planned| format!("{} would {}", planned.server, if planned.to.is_some() { "restart" } else { "stop" }));
-    servers.chain(plan.interruptions.iter().cloned()).collect()
+    servers.chain(plan.interruptions.iter().chain(&plan.wider_members).cloned()).collect()
 }
 
 /// Returns whether the user was prompted. As in `server apply`, a script needs no `--yes` for a restart.
@@ -249,6 +252,7 @@ fn confirm(session: &Session, changes: &[&Difference], plan: &ApplyPlan, is_stag
         .iter()
         .filter(|(_, names)| !names.is_empty())
         .map(|(effect, names)| format!("{effect} {names}."))
+        .chain(plan.wider_members.iter().map(|effect| format!("With the new `members`, {effect}.")))
         .collect();
     if !losses.is_empty() {
         session.confirm(&losses.join(" "))?;

@@ -357,7 +357,8 @@ async fn warn_about_spec(session: &Session, name: &str, spec: &ServerSpec, is_un
 async fn warn_about_unit(session: &Session, name: &str, spec: &ServerFile, existing: Option<&Server>, force: bool) {
     let (path, version) = (format!("servers/{name}.toml"), existing.map_or(0, |server| server.version));
     let change = SpecChange { path, version, toml: spec.to_toml().ok(), remove: false };
-    let request = ApplySpecs { revision: Wide(u64::MAX), max_ttl: None, force, changes: vec![change] };
+    let request =
+        ApplySpecs { revision: Wide(u64::MAX), max_ttl: None, force, widen_members: false, changes: vec![change] };
     let plan: Result<ApplyPlan, _> = session.api.call(Method::POST, "/v1/apply/plan", Some(&request)).await;
     plan.iter().flat_map(|plan| &plan.warnings).for_each(|warning| note!("warning: {warning}"));
 }

@@ -1,6 +1,6 @@
 //! Runs the leader's config loops: rollouts, and the adoption of drifted files.
 
-mod adopt;
+pub(crate) mod adopt;
 mod rollouts;
 
 use crate::leader::LeaderContext;

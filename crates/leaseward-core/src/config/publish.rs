@@ -20,13 +20,13 @@ use leaseward_state::{Code, Command, Refusal, Reply, SetName};
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Key;
 use leaseward_sync::internal::{
-    Origin, has_syntax, narrow_scanned, private_mode, readable_files, resolve_source, skip_ignored_special_files,
+    Origin, SourceTop, has_syntax, narrow_scanned, resolve_source, skip_ignored_special_files,
 };
 use leaseward_sync::member::template::{Source, check_syntax};
 use leaseward_sync::patterns::{Excludes, Patterns};
-use leaseward_sync::publication::Rejection;
 use leaseward_sync::publication::edit::{NewContent, TreeEdit};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, check_key, has_other_key, refuse_sealed, sealed_once};
+use leaseward_sync::publication::{Rejection, check_overlays};
 use leaseward_sync::{ScanRules, Scanned, digest_of};
 
 use self::transfer::{Upload, blocking, download};
@@ -113,7 +113,8 @@ impl PublishRequest {
         Self { key: Some(key), ..self }
     }
 
-    /// Sets the mode for [`PublishRequest::file`], such as `0o600`. Default: the file's current mode, or `0o644`.
+    /// Sets the mode for [`PublishRequest::file`], such as `0o600`. Default: the file's current mode. A new file
+    /// gets `0o644`, or `0o600` if all files of the set are private.
     pub fn mode(self, mode: u32) -> Self {
         Self { mode: Some(mode), ..self }
     }
@@ -152,10 +153,13 @@ impl PublishRequest {
     /// Replaces all files with those of a directory, like `leaseward config publish`. Uploads only new chunks. With a
     /// key, an encrypted copy is kept in [`std::env::temp_dir`] meanwhile.
     ///
+    /// Repositories such as `.git` are left out. Each file loses the permissions that the directory denies, so the files
+    /// of a directory with mode 700 are private.
+    ///
     /// # Errors
     /// - As [`PublishRequest::file`].
     /// - [`Error::Config`] if the directory is unreadable, is empty, changes meanwhile, or has an entry that a set cannot
-    ///   hold.
+    ///   hold. Also if it is private, but other users can read the same files in the newest version.
     /// - [`Error::Refused`] if it is a member's directory or a pulled copy, and lacks the newest version.
     ///   [`PublishRequest::if_version`] overrides that.
     pub async fn directory(self, from: impl AsRef<Path>) -> Result<u64> {
@@ -164,7 +168,7 @@ impl PublishRequest {
         check_key(self.set.as_str(), head.spec.key.as_deref(), self.key.as_ref())?;
 
         let (this, dir, spec) = (self.clone(), from.to_owned(), Arc::clone(&head.spec));
-        let (origin, scanned, encrypted) = blocking(move || {
+        let (origin, top, mut scanned, encrypted) = blocking(move || {
             // Read this before the files, which a member may replace meanwhile.
             let origin =
                 Origin::newest(Origin::all(&dir, this.set.as_str(), None), this.client.cluster_pin().lineage());
@@ -172,7 +176,9 @@ impl PublishRequest {
             if spec.templates {
                 check_syntax(Source::all(&scanned, this.key.as_ref()), None)?;
             }
-            Ok((origin, scanned, encrypted))
+            check_overlays(this.set.as_str(), spec.overlays, scanned.manifest())?;
+            let top = SourceTop::of(&dir, origin.is_some());
+            Ok((origin, top, scanned, encrypted))
         })
         .await?;
 
@@ -191,8 +197,11 @@ impl PublishRequest {
             }
         }
 
-        if encrypted.is_none() {
-            self.warn_if_exposed(from, scanned.manifest(), &head).await?;
+        if encrypted.is_none()
+            && top.keeps_private(scanned.manifest())
+            && let Some(message) = top.narrow_scanned(&mut scanned, &self.tree(&head).await?)?
+        {
+            tracing::warn!(set = %self.set, "{message}");
         }
 
         let manifest = scanned.encoded_manifest().name();
@@ -206,21 +215,6 @@ impl PublishRequest {
             tracing::debug!(set = %self.set, %error, "cannot record the published version for its directory");
         }
         Ok(version)
-    }
-
-    /// Logs the files that only the mode of `from` keeps private, unless every user could read them before.
-    async fn warn_if_exposed(&self, from: &Path, tree: &Manifest, head: &SetView) -> Result<()> {
-        if private_mode(from).is_none() || readable_files(tree).next().is_none() {
-            return Ok(());
-        }
-        let old = self.tree(head).await?;
-        let exposed: Vec<_> =
-            readable_files(tree).filter(|path| old.entry(path).is_none() || old.is_private(path)).collect();
-        if let Some(first) = exposed.first() {
-            tracing::warn!(set = %self.set, source = %from.display(), files = exposed.len(), first,
-                "a version does not store the mode of its directory, so every user and token can read these files");
-        }
-        Ok(())
     }
 
     fn scan(&self, from: &Path, spec: &SetSpec) -> Result<(Scanned, Option<TempDir>)> {

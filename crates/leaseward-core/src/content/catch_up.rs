@@ -208,6 +208,7 @@ impl QuorumContent {
             info!("all config content is present again");
         }
         self.built_up_to.fetch_max(state.revision().0, Ordering::Release);
+        self.examine_versions(state, seen).await;
         complete
     }
 

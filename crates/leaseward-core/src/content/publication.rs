@@ -9,12 +9,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use leaseward_raft::{BoxedFuture, PublishCheck};
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::delta::InlineDelta;
+use leaseward_state::config::exposure::Exposure;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{Digest, Manifest};
 use leaseward_state::state::ConfigSet;
-use leaseward_state::{SetName, State};
+use leaseward_state::{Command, SetName, State};
 use leaseward_sync::format::delta::Delta;
-use leaseward_sync::publication::check_encrypted;
+use leaseward_sync::publication::{check_encrypted, check_overlays};
 use tokio::time::Instant;
 
 use super::ready::apply_delta;
@@ -50,18 +51,26 @@ impl Prepared {
 
 impl PublishCheck for QuorumContent {
     fn has_private_files(&self, manifest: Digest) -> BoxedFuture<'_, Option<bool>> {
-        Box::pin(async move {
-            Some(self.manifest(manifest).await.ok()?.entries.iter().any(|entry| entry.node.is_private()))
-        })
+        Box::pin(async move { Some(self.manifest(manifest).await.ok()?.has_private_paths()) })
+    }
+
+    fn exposure(&self, manifest: Digest) -> Option<Exposure> {
+        self.exposures.lock().get(&manifest).cloned()
     }
 
     fn check<'a>(&'a self, publish: &'a mut PublishSet) -> BoxedFuture<'a, Result<(), (String, String)>> {
-        Box::pin(async move {
-            self.validate(publish).await.map_err(|error| match error {
-                Error::Failed { code, why } => (code, why),
-                other => (other.code().to_owned(), other.to_string()),
-            })
-        })
+        Box::pin(async move { self.validate(publish).await.map_err(coded) })
+    }
+
+    fn check_set_change<'a>(&'a self, change: &'a Command) -> BoxedFuture<'a, Result<(), (String, String)>> {
+        Box::pin(async move { self.check_overlays_stay(change).await.map_err(coded) })
+    }
+}
+
+fn coded(error: Error) -> (String, String) {
+    match error {
+        Error::Failed { code, why } => (code, why),
+        other => (other.code().to_owned(), other.to_string()),
     }
 }
 
@@ -78,7 +87,19 @@ impl QuorumContent {
         if allows_any_links(&self.replica.published().borrow().state, None) {
             self.check_links(&*self.manifest(publish.manifest).await?, Some(&publish.set)).await?;
         }
+        self.refuse_overlay_files(publish).await?;
         self.check_encryption(publish).await
+    }
+
+    async fn refuse_overlay_files(&self, publish: &PublishSet) -> Result<()> {
+        let version = self.manifest(publish.manifest).await?;
+        if version.overlay_file().is_none() {
+            return Ok(());
+        }
+        // The policy may have just changed through another node.
+        let overlays = self.replica.read().await?.state.set(&publish.set).is_some_and(|set| set.spec.overlays);
+        check_overlays(publish.set.as_str(), overlays, &version)
+            .map_err(|rejection| Error::Failed { code: rejection.code.into(), why: rejection.what })
     }
 
     /// Puts all of a version on a quorum. A delta that the caller brought only supplies content.

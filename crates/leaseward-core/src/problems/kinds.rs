@@ -101,11 +101,13 @@ kinds! {
     MACHINE_STUCK = "machine_stuck", Warning, degrades: true, after: 2;
     MACHINE_DISK = "machine_disk", Warning, degrades: true, after: 15;
     MACHINE_NETWORK = "machine_network", Warning, degrades: true, after: 15;
+    LABELS_IGNORED = "labels_ignored", Warning, degrades: false, after: 15;
     DRAIN_FAILED = "drain_failed", Warning, degrades: true, after: 2;
     MAINTENANCE = "maintenance", Warning, degrades: true, after: 3_600;
     CONFIG_REJECTED = "config_rejected", Warning, degrades: true, after: 15;
     CONFIG_DRIFTED = "config_drifted", Warning, degrades: true, after: 60;
     CONFIG_MISPLACED = "config_misplaced", Warning, degrades: false, after: 15;
+    CONFIG_EXPOSED = "config_exposed", Warning, degrades: false, after: 15;
     CONFIG_LOST = "config_lost", Warning, degrades: true, after: 15;
     TIMER_FAILED = "timer_failed", Warning, degrades: true, after: 2;
     TIMER_OVERDUE = "timer_overdue", Warning, degrades: true, after: 60;

@@ -19,6 +19,9 @@ pub struct ApplySpecs {
     /// Accept servers that no machine could run, or that leave no spare capacity, and restart paused servers.
     #[serde(default)]
     pub force: bool,
+    /// Accept policies whose `members` give a config set to further machines. A plan does not need it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub widen_members: bool,
     /// One change for each object, in any order.
     pub changes: Vec<SpecChange>,
 }
@@ -49,6 +52,9 @@ pub struct ApplyPlan {
     pub servers: Vec<Predicted>,
     /// A sentence for each further interruption or loss.
     pub interruptions: Vec<String>,
+    /// A sentence for each config set that further machines may get. The changes then need `widen_members`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub wider_members: Vec<String>,
     /// What the agents have found wrong with the units of the changed servers, without refusing them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

@@ -64,7 +64,9 @@ pub(super) fn plan(before: &State, changes: &[Change], force: bool) -> ApplyPlan
         format!("{object} may still be active when new services start, because a server leaves it only for a new one")
     }));
 
-    ApplyPlan { errors, servers, interruptions, warnings: Vec::new() }
+    let widened = before.sets().filter_map(|(name, old)| Some((name, old.members_added_by(&after.set(name)?.spec)?)));
+    let wider_members = widened.map(|(name, added)| format!("the files of config/{name} also go to {added}")).collect();
+    ApplyPlan { errors, servers, interruptions, wider_members, warnings: Vec::new() }
 }
 
 /// The planner's machines start every server, but a real agent waits for the server's config sets.

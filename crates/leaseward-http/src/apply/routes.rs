@@ -15,7 +15,7 @@ use super::model::{ApplyPlan, ApplyProgress, ApplySpecs, CompareSpecs, SpecCompa
 use super::plan::plan;
 use super::round::Round;
 use crate::api::{Api, before_next_write};
-use crate::config::routes::policy::check_key_removal;
+use crate::config::routes::policy::{check_against_content, check_key_removal, check_members};
 use crate::desired::secrets::changed_keys;
 use crate::desired::{Kind, Spec};
 use crate::extract::{Body, NoParams, Params, Write};
@@ -114,6 +114,14 @@ async fn commit(
         return Ok(At(revision, Json(ApplyProgress { remaining: changes.into_iter().map(|it| it.object).collect() })));
     }
 
+    for change in changes.iter().filter(|_| !request.widen_members) {
+        if let Target::Set(name, Some(new)) = &change.target
+            && let Some(old) = state.set(name)
+        {
+            check_members(name, old, &new.0)?;
+        }
+    }
+
     // Before old versions are pruned, check that the retained ones can be rebuilt.
     for change in &changes {
         if let Target::Set(name, Some(new)) = &change.target
@@ -172,6 +180,11 @@ async fn pending(
                 && let Some(old) = state.set(name).filter(|old| old.spec.key.is_some() && new.0.key.is_none())
             {
                 check_key_removal(api, name, old).await?;
+            }
+            if matches!(change.target, Target::Set(_, Some(_))) {
+                for command in change.commands(state) {
+                    check_against_content(api, &command).await?;
+                }
             }
             Ok(Some(change))
         };

@@ -73,7 +73,7 @@ pub struct SetPolicy {
     /// Maximum size of one version, in bytes.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "crate::model::number::optional_size")]
     pub quota: Option<u64>,
-    /// Versions to retain; 2 to 1,000.
+    /// Versions to retain, without counting identical or rolled-back ones; 2 to 1,000.
     pub keep_versions: u32,
     /// Whether symlinks may be absolute or leave the set. Members reject a version that breaks the current rule.
     /// Default: `inside`.

@@ -81,6 +81,8 @@ pub struct ProblemBody {
 pub enum Reason {
     /// The tree to adopt has no files, and the request does not set `may_be_empty`.
     EmptyTree,
+    /// The policy gives a set to further machines, and the request does not set `widen_members`.
+    WiderMembers,
     /// A reason from a later release.
     #[serde(other)]
     Unknown,

@@ -98,8 +98,8 @@ async fn labels(
 
 /// Sets, removes or resets labels of a machine.
 ///
-/// These overrides take precedence over the agent's settings until they are reset. Servers that no longer match move
-/// if they can. Config sets follow the new labels at once.
+/// After enrolment, nothing else changes labels: a reset takes the value in the agent's settings.
+/// Servers that no longer match move if they can. Config sets follow the new labels at once.
 #[utoipa::path(
     post, path = "/v1/machines/{name}/labels", params(("name" = String, Path)), request_body = LabelMachine,
     responses((status = 200, body = LabelReport))

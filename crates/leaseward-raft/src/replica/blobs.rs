@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_state::{Revision, SetName};
+use leaseward_state::config::exposure::Exposure;
+use leaseward_state::{Command, Revision, SetName};
 
 use crate::net::BytesReceived;
 use crate::net::wire::{Hello, Purpose};
@@ -61,6 +62,13 @@ impl Replica {
     /// Sets the check that this node runs before it proposes a client's publication. Only the first call counts.
     pub fn check_publications(&self, check: Weak<dyn PublishCheck>) {
         self.parts.content.publish_check.set(check).ok();
+    }
+
+    /// Returns the check from [`Replica::check_publications`], which can also examine versions.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn publish_check(&self) -> Option<Arc<dyn PublishCheck>> {
+        self.parts.content.publish_check()?.upgrade()
     }
 
     /// Records that this node stores the content of every config version up to this revision, as a new voter must.
@@ -124,6 +132,15 @@ pub trait PublishCheck: Send + Sync + 'static {
     /// # Errors
     /// A stable code and a reason.
     fn check<'a>(&'a self, publish: &'a mut PublishSet) -> BoxedFuture<'a, Result<(), (String, String)>>;
+
+    /// Checks a change of a set's policy or pins against the content of its versions.
+    ///
+    /// # Errors
+    /// A stable code and a reason.
+    fn check_set_change<'a>(&'a self, change: &'a Command) -> BoxedFuture<'a, Result<(), (String, String)>>;
+
+    /// Returns what a version in use may expose, once this node has its content.
+    fn exposure(&self, manifest: Digest) -> Option<Exposure>;
 
     /// Returns whether a version has files that are not world-readable, or `None` if that cannot be determined.
     fn has_private_files(&self, manifest: Digest) -> BoxedFuture<'_, Option<bool>> {

@@ -363,16 +363,21 @@ impl Forwarder {
     async fn check_publications(&self, request: &mut Request) -> Result<(), NotCommitted> {
         let Some(check) = self.content.publish_check() else { return Ok(()) };
         let key = request.key;
+        let refuse = |(code, reason): (String, String)| match Code::parse(&code) {
+            // A retry gets the stored reply, and is not applied again.
+            _ if key.is_some_and(|key| self.view.current().state.answer(key).is_some()) => Ok(()),
+            Some(Code::Unavailable) => Err(NotCommitted::NoLeader),
+            _ => Err(CodedError::new(code, reason).into()),
+        };
         for publish in request.command.publications_mut() {
-            let Err((code, reason)) = check.upgrade().ok_or(NotCommitted::NoLeader)?.check(publish).await else {
-                continue;
-            };
-            return match Code::parse(&code) {
-                // A retry gets the stored reply, and is not applied again.
-                _ if key.is_some_and(|key| self.view.current().state.answer(key).is_some()) => Ok(()),
-                Some(Code::Unavailable) => Err(NotCommitted::NoLeader),
-                _ => Err(CodedError::new(code, reason).into()),
-            };
+            if let Err(error) = check.upgrade().ok_or(NotCommitted::NoLeader)?.check(publish).await {
+                return refuse(error);
+            }
+        }
+        for change in request.command.set_changes() {
+            if let Err(error) = check.upgrade().ok_or(NotCommitted::NoLeader)?.check_set_change(change).await {
+                return refuse(error);
+            }
         }
         Ok(())
     }

@@ -4,10 +4,12 @@ mod lost_content;
 pub(crate) mod places;
 pub(crate) mod program;
 mod restore;
+mod retention;
 pub(crate) mod rollout;
 
 use std::sync::Arc;
 
+use self::retention::prune_versions;
 use self::rollout::{begin_rollout, pin_set, store_set};
 use super::{Config, MemberSync, SyncState, Version};
 use crate::command::{Outcome, PublishSet, Reply};
@@ -18,8 +20,8 @@ use crate::config::set::{ConfigSet, ForgottenSet, MemberReport};
 use crate::event::Event;
 use crate::feature::{MACHINE_REMOVAL_UNPINS, NO_VERSION_REUSE, REMOVALS_ARE_NOTIFIED, RESTORE_OFFSETS_NEW_SETS};
 use crate::limits::{
-    ATOMIC_COMMANDS_MAX, DELTA_BYTES_MAX, FAILED_VERSIONS_MAX, FILES_MAX, REMOVED_SETS_MAX, RESTORE_SKIPPED_VERSIONS,
-    SET_BYTES_MAX, SETS_MAX, TEXT_BYTES_MAX,
+    ATOMIC_COMMANDS_MAX, DELTA_BYTES_MAX, FILES_MAX, REMOVED_SETS_MAX, RESTORE_SKIPPED_VERSIONS, SET_BYTES_MAX,
+    SETS_MAX, TEXT_BYTES_MAX,
 };
 use crate::name::{MachineName, SetName};
 use crate::record::stored::{DocRow, stored};
@@ -189,20 +191,6 @@ fn keep_version(state: &mut State, name: &SetName, set: &mut ConfigSet, version:
     state.config.sets.changed_versions.push((name.clone(), version.number));
     state.config.bytes += version.bytes;
     set.versions.insert(version.number, Arc::new(version));
-}
-
-/// Deletes versions beyond the retention limit, oldest first, except those that a member needs.
-fn prune_versions(state: &mut State, name: &SetName, set: &mut ConfigSet) {
-    let surplus = set.versions.len().saturating_sub(set.spec.keep_versions as usize);
-    let old: Vec<u64> = set.versions.keys().copied().take(surplus).filter(|number| !set.is_needed(*number)).collect();
-    for number in old {
-        let removed = set.versions.remove(&number);
-        state.config.bytes -= removed.map_or(0, |version| version.bytes);
-        state.config.sets.changed_versions.push((name.clone(), number));
-    }
-    while set.bad.len() > FAILED_VERSIONS_MAX {
-        set.bad.pop_first();
-    }
 }
 
 pub(crate) fn remove_set(state: &mut State, name: &SetName, events: &mut Vec<Event>) -> Outcome {

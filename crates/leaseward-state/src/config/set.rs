@@ -109,6 +109,13 @@ impl ConfigSet {
             })
     }
 
+    /// Describes the machines to which a new policy could give files that they cannot get now.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn members_added_by(&self, next: &SetSpec) -> Option<String> {
+        self.spec.members_added_by(next).filter(|_| self.head > 0)
+    }
+
     /// Returns the bytes of its kept versions together.
     #[must_use]
     pub fn bytes(&self) -> u64 {

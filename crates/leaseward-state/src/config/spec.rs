@@ -49,7 +49,7 @@ pub struct SetSpec {
     /// The size limit of one version, in bytes; `None`: the built-in limit. The cluster policy limits the total of all
     /// sets.
     pub quota_bytes: Option<u64>,
-    /// Versions that are kept; pinned ones and those of a running rollout are kept besides.
+    /// How many of the newest versions, and of the newest distinct contents, are kept. Versions in use are kept besides.
     pub keep_versions: u32,
     /// Whether publishing a directory preserves the extended attributes `user.*` of its files.
     pub xattrs: bool,
@@ -160,6 +160,15 @@ impl SetSpec {
     #[must_use]
     pub fn is_for(&self, labels: &BTreeMap<String, String>) -> bool {
         has_all(labels, &self.members)
+    }
+
+    /// Describes the machines that `next` could add to the members, if its selector lacks a label of this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn members_added_by(&self, next: &Self) -> Option<String> {
+        let lost = self.members.iter().filter(|(key, value)| next.members.get(*key) != Some(value));
+        let lost: Vec<_> = lost.map(|(key, value)| format!("{key}={value}")).collect();
+        (!lost.is_empty()).then(|| format!("machines without {}", lost.join(", ")))
     }
 
     /// Validates the policy. A refusal names the key and the fix.

@@ -32,7 +32,7 @@ use crate::state::capability::{Capability, Hooks};
 use crate::state::{CAPABILITIES, State};
 use crate::token::SessionId;
 
-stored!(Machines: all, labels, networks, disks, hosts, ttl_changes, drains, drain_outcomes, fence_runs, resets);
+stored!(Machines: all, labels, ignored_labels, networks, disks, hosts, ttl_changes, drains, drain_outcomes, fence_runs, resets);
 
 impl Capability for Machines {
     const HOOKS: Hooks = Hooks {
@@ -349,6 +349,7 @@ pub(crate) fn remove_machine(state: &mut State, name: &MachineName, events: &mut
     }
     state.machines.all.remove(name);
     state.machines.labels.remove(name);
+    state.machines.ignored_labels.remove(name);
     state.machines.hosts.remove(name);
     state.machines.drains.remove(name);
     state.machines.resets.remove(name);

@@ -20,6 +20,7 @@ mod restore;
 mod restore_wait;
 mod safe_defaults;
 mod scripts;
+mod set_defaults;
 mod shares;
 mod stored_replies;
 mod template_inputs;

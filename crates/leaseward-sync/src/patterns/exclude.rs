@@ -1,4 +1,5 @@
-//! The paths that a publish leaves out: those in `.leasewardignore`, and the caller's own patterns.
+//! The paths that a publish leaves out: repositories such as `.git`, those in `.leasewardignore`, and the caller's own
+//! patterns.
 //!
 //! Invariant: an ignore file that cannot be used is an error, because skipping it could publish secrets.
 
@@ -7,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use ignore::gitignore::Gitignore;
+use leaseward_state::config::exposure::REPOSITORIES;
 use leaseward_state::config::{Manifest, ManifestNode};
 
 use super::{Patterns, add_rule, rule_builder};
@@ -19,6 +21,8 @@ pub const IGNORE_FILE: &str = ".leasewardignore";
 #[derive(Debug, Clone, Default)]
 pub struct Excludes {
     rules: Option<Gitignore>,
+    /// Names that are left out at any depth, whatever the rules say.
+    repositories: Vec<&'static str>,
     /// Sockets, pipes and devices at these paths are left out too.
     special: Patterns,
 }
@@ -35,8 +39,26 @@ impl Excludes {
     /// # Errors
     /// [`Error::Unusable`] for an invalid pattern, or a file that is not UTF-8.
     pub fn new(file: &[u8], patterns: &[String]) -> Result<Self> {
+        Self::after(&[], file, patterns)
+    }
+
+    /// As [`Excludes::new`], and leaves out repositories. Only a pattern that names one, such as `!.git`, includes it.
+    ///
+    /// # Errors
+    /// As [`Excludes::new`].
+    pub fn of_source(file: &[u8], patterns: &[String]) -> Result<Self> {
+        let text = String::from_utf8_lossy(file);
+        let lines = text.trim_start_matches('\u{feff}').lines().chain(patterns.iter().map(String::as_str));
+        let included: Vec<_> =
+            lines.filter_map(|it| it.trim_end().strip_prefix('!')).flat_map(|it| it.split('/')).collect();
+        let (named, repositories): (Vec<_>, _) = REPOSITORIES.into_iter().partition(|name| included.contains(name));
+        Ok(Self { repositories, ..Self::after(&named, file, patterns)? })
+    }
+
+    fn after(first: &[&str], file: &[u8], patterns: &[String]) -> Result<Self> {
         let text = std::str::from_utf8(file).map_err(|_| Error::unusable(IGNORE_FILE, "the file is not UTF-8"))?;
         let mut rules = rule_builder();
+        first.iter().try_for_each(|pattern| add_rule(&mut rules, pattern))?;
         for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
             if !line.starts_with('#') && !line.trim().is_empty() {
                 add_rule(&mut rules, line)
@@ -45,10 +67,10 @@ impl Excludes {
         }
         patterns.iter().try_for_each(|pattern| add_rule(&mut rules, pattern))?;
         let rules = rules.build().map_err(|error| Error::unusable("exclude patterns", error.to_string()))?;
-        Ok(Self { rules: (!rules.is_empty()).then_some(rules), special: Patterns::default() })
+        Ok(Self { rules: (!rules.is_empty()).then_some(rules), ..Self::default() })
     }
 
-    /// Reads the [`IGNORE_FILE`] of a directory, if it has one, and then `patterns`.
+    /// As [`Excludes::of_source`], with the [`IGNORE_FILE`] of a directory, if it has one.
     ///
     /// # Errors
     /// As [`Excludes::new`], and if the file is unreadable or not a regular file.
@@ -61,12 +83,15 @@ impl Excludes {
             }
             _ => std::fs::read(&path).map_err(|error| Error::io("read", &path, error))?,
         };
-        Self::new(&file, patterns)
+        Self::of_source(&file, patterns)
     }
 
     /// Returns whether a path, or a directory above it, is excluded.
     #[must_use]
     pub fn matches(&self, path: &str, is_directory: bool) -> bool {
+        if path.split('/').any(|part| self.repositories.contains(&part)) {
+            return true;
+        }
         let Some(rules) = &self.rules else { return false };
         rules.matched(path, is_directory).is_ignore()
             || path.match_indices('/').any(|(end, _)| rules.matched(&path[..end], true).is_ignore())
@@ -95,5 +120,24 @@ impl Excludes {
             xattrs.retain(|path, _| !self.matches(path, false));
         }
         tree
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_pattern_that_names_a_repository_includes_it() {
+        let paths = [".git/config", "d/.git/config", ".hg/hgrc", ".gitignore"];
+        for (file, expected) in [
+            ("", &paths[3..]),
+            ("!*\n!.gitignore", &paths[3..]),
+            ("!.git", &[paths[0], paths[1], paths[3]]),
+            ("!/d/.git/", &[paths[1], paths[3]]),
+        ] {
+            let excludes = Excludes::of_source(file.as_bytes(), &[]).unwrap();
+            assert_eq!(Vec::from_iter(paths.into_iter().filter(|it| !excludes.matches(it, false))), expected, "{file}");
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::config::exposure::overlay_of;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode, check_path};
 use leaseward_state::{Code, SetName};
@@ -29,6 +30,7 @@ pub struct TreeEdit<'a> {
     set: &'a SetName,
     fingerprint: Option<&'a str>,
     base: &'a Manifest,
+    is_all_private: bool,
     files: BTreeMap<String, ManifestNode>,
     blobs: Vec<Vec<u8>>,
 }
@@ -38,7 +40,7 @@ impl<'a> TreeEdit<'a> {
     #[must_use]
     pub fn new(set: &'a SetName, fingerprint: Option<&'a str>, base: &'a Manifest) -> Self {
         let files = base.entries.iter().cloned().map(|entry| (entry.path, entry.node)).collect();
-        Self { set, fingerprint, base, files, blobs: Vec::new() }
+        Self { set, fingerprint, base, is_all_private: base.is_all_private(), files, blobs: Vec::new() }
     }
 
     /// Removes a path and everything below it.
@@ -56,7 +58,8 @@ impl<'a> TreeEdit<'a> {
         Ok(())
     }
 
-    /// Sets a path and creates its parents. Without `mode`, a file keeps its mode, and a new one gets 644.
+    /// Sets a path and creates its parents. Without `mode`, a file keeps its mode. A new one gets 644, or 600 in a set
+    /// or an overlay directory that is private as a whole.
     ///
     /// # Errors
     /// `LW0106` for an invalid path. `LW0101` for a directory with files, an invalid mode, or content that is not
@@ -74,6 +77,9 @@ impl<'a> TreeEdit<'a> {
         let mode = match (mode, &before) {
             (Some(0o1000..), _) => return Err(bad_mode(path)),
             (Some(mode), _) | (None, &Some(ManifestNode::File { mode, .. })) => mode,
+            (None, _) if self.is_all_private => 0o600,
+            // Members install an overlay's files without its directory.
+            (None, _) if overlay_of(path).is_some_and(|overlay| self.base.is_private(overlay)) => 0o600,
             (None, _) => 0o644,
         };
         // Members keep decrypted files private, and so should a user who pulls them.

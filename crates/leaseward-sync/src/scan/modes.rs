@@ -51,14 +51,8 @@ pub fn narrow_scanned(scanned: &mut Scanned) -> Vec<String> {
     narrowed
 }
 
-/// Returns the mode of a directory that other users cannot enter. A version does not store the mode of its top.
+/// Returns the mode of a directory that other users cannot enter.
 #[must_use]
 pub fn private_mode(directory: &Path) -> Option<u32> {
     directory.metadata().ok().map(|found| found.mode() & 0o777).filter(|mode| mode & 0o001 == 0)
-}
-
-/// Returns the files of a version that every user of a member can read.
-pub fn readable_files(tree: &Manifest) -> impl Iterator<Item = &str> {
-    let files = tree.entries.iter().filter(|entry| matches!(entry.node, ManifestNode::File { .. }));
-    files.map(|entry| entry.path.as_str()).filter(|path| !tree.is_private(path))
 }

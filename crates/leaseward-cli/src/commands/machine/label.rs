@@ -29,7 +29,7 @@ pub(super) async fn run(
         return session.show(|| async { show(&session.output, &session.api.get(&route).await?) }).await;
     }
     let labels: LabelReport = session.api.call(Method::POST, route, Some(&request)).await?;
-    note!("✓ labels of {name} saved; overrides take precedence over the agent's settings until --reset");
+    note!("✓ labels of {name} saved");
     labels.effects.iter().for_each(|effect| note!("  {effect}"));
     show(&session.output, &labels)
 }

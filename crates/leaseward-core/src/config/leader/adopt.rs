@@ -4,6 +4,7 @@
 //! Invariants:
 //! - Content from the member is verified against its digest.
 //! - Sets with overlays, templates or secrets are never adopted: their sources cannot be derived from a member's files.
+//! - A file that the mode of the member's directory keeps private does not become readable.
 //! - A version published in the meantime is never overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,14 +14,16 @@ use std::time::Duration;
 use leaseward_raft::Replica;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
 use leaseward_state::command::PublishSet;
+use leaseward_state::config::exposure::repository_of;
 use leaseward_state::config::spec::{DriftRule, Layout};
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
+use leaseward_state::feature::SET_PLACES;
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, Command, MachineName, Revision, SetName, State, Term};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::{frame, manifest};
-use leaseward_sync::internal::{is_work_file, narrow_modes};
+use leaseward_sync::internal::{SourceKind, SourceTop, is_work_file, narrow_modes};
 use leaseward_sync::member::backoff::Pace;
 use leaseward_sync::patterns::Patterns;
 use tokio::sync::watch;
@@ -50,7 +53,7 @@ impl QuorumContent {
     /// # Errors
     /// [`Error::Failed`] with:
     /// - `LW0404` if the set, machine or directory does not exist.
-    /// - `LW0101` if the set uses overlays, templates or a key.
+    /// - `LW0101` if the set uses overlays, templates or a key, or if a readable file was changed in a private directory.
     /// - `LW0346` if the agent does not supply the files.
     /// - The agent's or the store's own code otherwise.
     pub async fn adopt(&self, set: &SetName, machine: &MachineName) -> Result<Digest> {
@@ -101,7 +104,17 @@ impl QuorumContent {
         };
 
         let sync_error = |error: leaseward_sync::Error| failed(error.code(), error.to_string());
-        let tree = manifest::decode(encoded.as_slice()).map_err(sync_error)?;
+        let mut tree = manifest::decode(encoded.as_slice()).map_err(sync_error)?;
+
+        let private_mode = member_private_mode(self.replica(), machine, set).await;
+        if let Some(mode) = private_mode.ok_or_else(|| unreachable("timed out waiting for its agent"))? {
+            let published = match config_set.newest() {
+                Some(newest) => self.manifest(newest.manifest).await?,
+                None => Arc::default(),
+            };
+            let top = SourceTop { name: format!("the set's directory on {machine}"), mode, kind: SourceKind::Member };
+            top.narrow(&mut tree, &published).map_err(|rejection| failed(rejection.code, rejection.what))?;
+        }
 
         // A response is bounded in size, so it may hold only some of the requested chunks.
         let mut to_fetch = self.lacking(&tree.chunk_names().into_iter().collect::<Vec<_>>()).await;
@@ -129,6 +142,22 @@ impl QuorumContent {
         self.keep(vec![(manifest_digest, frame::pack(&encoded).map_err(sync_error)?)]).await?;
         Ok(manifest_digest)
     }
+}
+
+/// Asks a member for the mode of a set's directory, which it tells only if other users cannot enter that. The outer
+/// `None` means that the agent did not respond.
+pub async fn member_private_mode(replica: &Replica, machine: &MachineName, set: &SetName) -> Option<Option<u32>> {
+    let line = async |query| match replica.query_agent(machine.clone(), query).await? {
+        AgentQueryResult::Lines(mut lines) => Some(lines.pop()),
+        _ => Some(None),
+    };
+    // An older node or agent could not decode the query.
+    let level = replica.published().borrow().state.feature_level();
+    if level < SET_PLACES || line(AgentQueryKind::level()).await?.and_then(|it| it.parse().ok()) < Some(SET_PLACES) {
+        return Some(None);
+    }
+    let mode = line(AgentQueryKind::PrivateMode(set.clone())).await?;
+    Some(mode.and_then(|mode| u32::from_str_radix(&mode, 8).ok()))
 }
 
 /// Adds the previous version's ignored paths to a member's tree, where their directory still exists. The member does
@@ -285,8 +314,10 @@ async fn publish_drift(
     };
     let work_file =
         tree.entries.iter().find(|entry| is_work_file(&entry.path, &newest)).map(|entry| entry.path.clone());
-    if let Some(path) = work_file.or_else(|| narrow_modes(&mut Manifest::clone(&tree), &newest).pop()) {
-        let why = format!("{path} is a temporary file, or every user may write to it");
+    let mut repositories = tree.entries.iter().filter_map(|entry| repository_of(&entry.path));
+    let repository = repositories.find(|path| newest.entry(path).is_none()).map(str::to_owned);
+    if let Some(path) = work_file.or(repository).or_else(|| narrow_modes(&mut Manifest::clone(&tree), &newest).pop()) {
+        let why = format!("{path} is a temporary file or a repository, or every user may write to it");
         return Err(Error::Failed { code: Code::Invalid.into(), why });
     }
 

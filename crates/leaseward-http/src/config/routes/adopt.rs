@@ -39,6 +39,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 #[into_params(parameter_in = Query)]
 struct AdoptParams {
     /// Gitignore patterns to leave out, one per line. They apply after the member's `.leasewardignore`.
+    /// Repositories are left out unless a pattern such as `!.git` includes them.
     #[serde(default)]
     exclude: String,
     /// Return the newest version, with status 200, if it is identical. Not for dry runs.
@@ -137,7 +138,6 @@ async fn without_excluded(api: &Api, digest: Digest, patterns: &str) -> Result<D
     let tree = manifest(api, digest).await?;
     let mut file = Vec::new();
     match tree.entry(IGNORE_FILE).map(|entry| &entry.node) {
-        None if patterns.is_empty() => return Ok(digest),
         None => {}
         Some(ManifestNode::File { chunks, .. }) if chunks.len() <= 1 => {
             if let Some(chunk) = chunks.first() {
@@ -152,5 +152,6 @@ async fn without_excluded(api: &Api, digest: Digest, patterns: &str) -> Result<D
     }
 
     let patterns: Vec<String> = patterns.lines().map(str::to_owned).collect();
-    store(api, Excludes::new(&file, &patterns).map_err(refused)?.filter(&tree)).await
+    let kept = Excludes::of_source(&file, &patterns).map_err(refused)?.filter(&tree);
+    if kept.entries.len() == tree.entries.len() { Ok(digest) } else { store(api, kept).await }
 }

@@ -2,8 +2,9 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
+use leaseward_core::internal::member_private_mode;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
-use leaseward_state::feature::{PROBLEMS, SET_PLACES};
+use leaseward_state::feature::PROBLEMS;
 use leaseward_state::{Code, MachineName, SetName};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -54,19 +55,9 @@ async fn directory(
             api.replica.query_agent(machine.clone(), AgentQueryKind::Directory(set.clone())).await
     {
         let private_mode =
-            if state.feature_level() >= SET_PLACES { private_mode(&api, &machine, set).await } else { None };
+            member_private_mode(&api.replica, &machine, &set).await.flatten().map(|it| format!("{it:o}"));
         return Ok(At(state.revision(), Json(MemberDirectory { path: lines.concat(), private_mode })));
     }
     let reason = format!("the agent of {machine} did not respond: it is down, or of an earlier release");
     Err(problem::of(Code::WrongState, reason).into())
-}
-
-async fn private_mode(api: &Api, machine: &MachineName, set: SetName) -> Option<String> {
-    let line = async |query| match api.replica.query_agent(machine.clone(), query).await? {
-        AgentQueryResult::Lines(mut lines) => lines.pop(),
-        _ => None,
-    };
-    // An older agent could not decode the query.
-    line(AgentQueryKind::level()).await?.parse().ok().filter(|level: &u32| *level >= SET_PLACES)?;
-    line(AgentQueryKind::PrivateMode(set)).await
 }

@@ -10,6 +10,8 @@ use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::SetExtension;
 use leaseward_state::state::ConfigSet as StoredSet;
 use leaseward_state::{Code, Command, MachineName, Revision, SetName};
+use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -23,6 +25,7 @@ use crate::desired::Kind;
 use crate::desired::secrets::restored;
 use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::PUBLISH_TRIES;
+use crate::model::problem::Reason;
 use crate::model::{PinView, Resync, SteerRollout, SteerWord, Unpin};
 use crate::problem;
 use crate::response::{At, Fault, tagged};
@@ -59,17 +62,26 @@ async fn get_policy(
     Ok(At(state.revision(), tagged(StatusCode::OK, found.spec_version, policy)))
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct PolicyParams {
+    /// Accept a policy whose `members` lacks a label of the current one, so that further machines may get the files.
+    #[serde(default)]
+    widen_members: bool,
+}
+
 /// Replaces the policy of a config set.
 ///
 /// A set that does not exist is created without a version.
 #[utoipa::path(
-    put, path = "/v1/configs/{set}/policy", params(("set" = String, Path)), request_body = SetPolicy,
+    put, path = "/v1/configs/{set}/policy", params(("set" = String, Path), PolicyParams), request_body = SetPolicy,
     responses((status = 200, body = SetPolicy))
 )]
 async fn put_policy(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(params): Params<PolicyParams>,
     write: Write,
     Body(body): Body<SetPolicy>,
 ) -> Result<At<Response>, Fault> {
@@ -77,7 +89,7 @@ async fn put_policy(
     let current = api.local_state().set(&set).map(|found| found.spec.ignore.clone()).unwrap_or_default();
     let body = restored(&*api.read_linearizable().await?, Kind::Set, set.as_str(), body)?;
     let (spec, extension) = body.to_checked(&current)?;
-    let revision = commit_policy(&api, &write, &set, spec, extension).await?;
+    let revision = commit_policy(&api, &write, &set, spec, extension, params.widen_members).await?;
     let state = api.state_after(revision, "the policy")?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let policy = SetPolicy::from_stored(&found.spec, state.set_extension(&set));
@@ -92,6 +104,7 @@ async fn commit_policy(
     set: &SetName,
     spec: SetSpec,
     extension: SetExtension,
+    may_widen: bool,
 ) -> Result<Revision, Fault> {
     for step in 0.. {
         let now = api.read_linearizable().await?;
@@ -99,6 +112,9 @@ async fn commit_policy(
         let current_version = stored_set.map_or(0, |stored_set| stored_set.spec_version);
 
         let mut conditions = Vec::new();
+        if let Some(stored_set) = stored_set.filter(|_| !may_widen && !write.dry_run) {
+            check_members(set, stored_set, &spec)?;
+        }
         if let Some(stored_set) = stored_set.filter(|stored_set| stored_set.spec.key.is_some() && spec.key.is_none()) {
             check_key_removal(api, set, stored_set).await?;
             // The first encrypted version may be on its way.
@@ -113,6 +129,9 @@ async fn commit_policy(
         let if_version = write.version().or(Some(current_version));
         let command = Command::PutSet { set: set.clone(), spec: Box::new(spec.clone()), if_version }
             .extended(extension.clone(), now.set_extension(set));
+        if write.dry_run {
+            check_against_content(api, &command).await?;
+        }
         match api.commit(write, step, conditions, command).await {
             Ok((revision, _)) => return Ok(revision),
             // Retry after a concurrent change, unless the caller's own precondition failed.
@@ -124,6 +143,25 @@ async fn commit_policy(
         }
     }
     Err(problem::of(Code::Internal, "failed to update the config policy").into())
+}
+
+/// Refuses a policy that gives a set's files to further machines.
+pub(crate) fn check_members(set: &SetName, found: &StoredSet, next: &SetSpec) -> Result<(), Fault> {
+    let Some(added) = found.members_added_by(next) else { return Ok(()) };
+    let detail = format!(
+        "this policy also gives the files of config/{set} to {added}: keep `members`, or confirm with `widen_members` \
+         (`--yes` in an up-to-date CLI)"
+    );
+    Err(Fault::Specific(problem::invalid(detail), Reason::WiderMembers))
+}
+
+/// Predicts the check that a node makes before it proposes a policy.
+pub(crate) async fn check_against_content(api: &Api, command: &Command) -> Result<(), Fault> {
+    let Some(content) = api.replica.publish_check() else { return Ok(()) };
+    for change in command.set_changes() {
+        content.check_set_change(change).await.map_err(|(code, why)| problem::with_code(&code, why))?;
+    }
+    Ok(())
 }
 
 /// Refuses to remove the key while a retained version needs it. A pin or a failed rollout may restore that version.

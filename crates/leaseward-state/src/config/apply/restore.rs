@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::prune_versions;
+use super::retention::prune_versions;
 use crate::config::Version;
 use crate::config::rollout::Rollout;
 use crate::config::set::ConfigSet;

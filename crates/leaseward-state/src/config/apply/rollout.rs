@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{keep_version, prune_versions};
+use super::keep_version;
+use super::retention::prune_versions;
 use crate::command::{Outcome, Reply};
 use crate::config::Version;
 use crate::config::extension::SetExtension;
@@ -17,8 +18,8 @@ use crate::config::spec::SetSpec;
 use crate::event::{Event, RolloutChange};
 use crate::extension::resolve_extension;
 use crate::feature::{
-    FIRST_VERSION_ROLLOUT, PINS_HOLD_ROLLOUT, ROLL_BACK_TO_LIVE_VERSION, ROLLBACK_SKIPS_REJECTED, SEQUENTIAL_DRAINS,
-    UNPIN_REMOVED_MACHINES,
+    FIRST_VERSION_ROLLOUT, PINS_HOLD_ROLLOUT, ROLL_BACK_TO_LIVE_VERSION, ROLLBACK_SKIPS_REJECTED, SAFE_DEFAULTS,
+    SEQUENTIAL_DRAINS, UNPIN_REMOVED_MACHINES,
 };
 use crate::limits::{CANDIDATES_MAX, SETS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, SetName};
@@ -45,6 +46,17 @@ pub(crate) fn put_set(
     {
         let kind = "config policy".to_owned();
         return Err(Refusal::Version { kind, name: name.to_string(), expected, current: set.spec_version });
+    }
+    // Only a caller that has read the policy can have meant to widen it.
+    if if_version.is_none()
+        && state.feature_level() >= SAFE_DEFAULTS
+        && let Some(added) = set.members_added_by(spec)
+    {
+        return Err(Refusal::Invalid(format!(
+            "this policy also gives the files of config/{name} to {added}: keep `members`, or confirm the change by \
+             naming the policy version that it replaces, {}",
+            set.spec_version
+        )));
     }
     let (extension, _) = resolve_extension("config", name.as_str(), state.set_extension(name), extension)?;
     extension.check(spec)?;

@@ -1,4 +1,6 @@
 //! Changes label overrides, and merges them with the labels that an agent declares.
+//!
+//! Invariant: once a machine is known, its agent cannot change its labels, which select the secrets that it gets.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,12 +8,19 @@ use std::sync::Arc;
 use super::edit_machine;
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::label::{LabelChange, LabelSources};
+use crate::feature::SAFE_DEFAULTS;
+use crate::label::{IgnoredLabels, LabelChange, LabelSources};
 use crate::limits::META_BYTES_MAX;
 use crate::machine::{MANAGER_LABEL, MachineProfile};
 use crate::name::MachineName;
+use crate::record::stored::DocRow;
 use crate::refusal::{Refusal, not_found};
 use crate::state::State;
+
+impl DocRow for IgnoredLabels {
+    const TABLE: &str = "ignored_labels";
+    type Key = MachineName;
+}
 
 pub(crate) fn label_machine(
     state: &mut State,
@@ -31,6 +40,13 @@ pub(crate) fn label_machine(
         )));
     }
 
+    // The operator has now decided on these keys.
+    if let Some(ignored) = state.machines.ignored_labels.get(name) {
+        let mut ignored = IgnoredLabels::clone(ignored);
+        ignored.keys.retain(|key| !change.keys().any(|changed| changed == key));
+        state.machines.ignored_labels.set(name, ignored);
+    }
+
     if after != before {
         edit_machine(state, name).profile.labels = after.effective();
         store_labels(state, name, after);
@@ -43,12 +59,46 @@ pub(crate) fn label_machine(
 /// Records the labels that an agent declares, and returns its profile with the overrides applied.
 pub(super) fn declare_profile(state: &mut State, name: &MachineName, profile: &MachineProfile) -> MachineProfile {
     let mut profile = profile.clone();
-    if let Some(existing) = state.machines.labels.get(name) {
-        let sources = LabelSources { declared: profile.labels, overrides: existing.overrides.clone() };
+    if let Some(before) = state.label_sources(name).filter(|before| before.declared != profile.labels) {
+        let mut sources = LabelSources { declared: profile.labels, overrides: before.overrides.clone() };
+        if state.feature_level() >= SAFE_DEFAULTS {
+            keep_labels(state, name, &before, &mut sources);
+        }
         profile.labels = sources.effective();
         store_labels(state, name, sources);
+    } else if let Some(sources) = state.machines.labels.get(name) {
+        profile.labels = sources.effective();
     }
     profile
+}
+
+/// Overrides each edited label with the value in force, and records that the edit is ignored.
+fn keep_labels(state: &mut State, name: &MachineName, before: &LabelSources, after: &mut LabelSources) {
+    let in_force = before.effective();
+    let mut ignored = state.machines.ignored_labels.get(name).map(|it| IgnoredLabels::clone(it)).unwrap_or_default();
+    // The manager label says how the machine is fenced, so it must follow the agent.
+    for key in before.declared.keys().chain(after.declared.keys()).filter(|key| *key != MANAGER_LABEL.0) {
+        let declared = after.declared.get(key);
+        if declared == before.declared.get(key) {
+            continue;
+        }
+        if declared == in_force.get(key) {
+            after.overrides.remove(key);
+            ignored.keys.remove(key);
+        } else {
+            after.overrides.insert(key.clone(), in_force.get(key).cloned());
+            ignored.keys.insert(key.clone());
+        }
+    }
+    state.machines.ignored_labels.set(name, ignored);
+}
+
+impl State {
+    /// Returns the machines whose settings have edited labels that are not in force, with the keys of those labels.
+    #[doc(hidden)]
+    pub fn ignored_labels(&self) -> impl Iterator<Item = (&MachineName, &BTreeSet<String>)> {
+        self.machines.ignored_labels.iter().map(|(name, ignored)| (name, &ignored.keys))
+    }
 }
 
 fn store_labels(state: &mut State, name: &MachineName, sources: LabelSources) {
@@ -60,13 +110,12 @@ fn store_labels(state: &mut State, name: &MachineName, sources: LabelSources) {
 }
 
 fn check(change: &LabelChange) -> Result<(), String> {
-    let keys = change.set.keys().chain(&change.remove).chain(&change.reset);
-    if keys.clone().chain(change.set.values()).map(String::len).sum::<usize>() > META_BYTES_MAX {
+    if change.keys().chain(change.set.values()).map(String::len).sum::<usize>() > META_BYTES_MAX {
         return Err(format!("the labels in one change must total at most {META_BYTES_MAX} bytes"));
     }
 
     let mut seen = BTreeSet::new();
-    for key in keys {
+    for key in change.keys() {
         if key == MANAGER_LABEL.0 {
             return Err(format!("the label `{key}` is reserved for machines that are managed by ssh: use another key"));
         }

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use leaseward_state::config::exposure::{overlay_of, repository_of};
 use leaseward_state::config::spec::DriftRule;
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::text::counted;
@@ -70,6 +71,12 @@ fn exposure(target: &Path, live: &Manifest, paths: &[String]) -> Option<String> 
     let is_top_private = target.metadata().is_ok_and(|top| top.mode() & 0o001 == 0);
     paths.iter().filter(|path| !path.is_empty()).find_map(|path| {
         let found = mode_at(path.as_ref())?;
+        if let Some(repository) = repository_of(path).filter(|repository| live.entry(repository).is_none()) {
+            return Some(format!("{repository} may hold credentials; add it to the policy's `ignore`"));
+        }
+        if let Some(overlay) = overlay_of(path) {
+            return Some(format!("{overlay} is an overlay directory, and the set has no overlays; remove it"));
+        }
         let before = match live.entry(path).map(|entry| &entry.node) {
             Some(ManifestNode::File { mode, .. } | ManifestNode::Directory { mode }) => *mode,
             _ => 0,
@@ -80,10 +87,10 @@ fn exposure(target: &Path, live: &Manifest, paths: &[String]) -> Option<String> 
         }
         let mut above = Path::new(path).ancestors().skip(1).filter(|parent| !parent.is_empty());
         let is_reachable = above.all(|parent| mode_at(parent).is_some_and(|parent| parent.mode() & 0o001 != 0));
-        (is_top_private && found.is_file() && gained & 0o004 != 0 && is_reachable).then(|| {
+        (is_top_private && found.is_file() && found.mode() & 0o004 != 0 && is_reachable).then(|| {
             format!(
-                "only the mode of the set's directory keeps {path} private, and a version does not store that; run \
-                 `chmod o-r` on it, or `leaseward config publish --from-member`"
+                "only the mode of the set's directory keeps {path} private; run `chmod o-r` on the file, or `chmod \
+                 o+x` on the directory"
             )
         })
     })
