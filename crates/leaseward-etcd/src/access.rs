@@ -42,9 +42,16 @@ pub(crate) struct Peer {
     pub(crate) disconnect: CancellationToken,
     /// Counts the connection for the token of its first long-lived call. Others can be evicted.
     pub(crate) share: OnceLock<Share>,
+    /// See [`Peer::principal`].
+    pub(crate) principal: OnceLock<Principal>,
 }
 
 impl Peer {
+    /// Returns how the audit log names a client without a token.
+    fn principal(&self, node: &Node) -> Principal {
+        self.principal.get_or_init(|| self.origin.principal(&node.replica.status().name)).clone()
+    }
+
     pub(crate) fn check_transport(&self, node: &Node) -> Result<()> {
         if self.is_tls || accepts_plaintext(&node.replica, self.origin.is_loopback()) {
             return Ok(());
@@ -133,7 +140,7 @@ impl Caller {
         }
         Ok(match self.token.as_ref().ok().filter(|_| access.is_some()) {
             Some(token) => Command::from(command).authorized(Principal::Token(token.name.clone()), token.credential()),
-            None => Command::from(command).authorized(Principal::Anonymous(String::new()), Credential::Absent),
+            None => Command::from(command).authorized(self.peer.principal(node), Credential::Absent),
         })
     }
 }

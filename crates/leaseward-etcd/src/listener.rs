@@ -113,8 +113,8 @@ async fn accept(node: &Node, stream: TcpStream) -> io::Result<(Box<dyn Duplex>, 
         }
         None => (Box::new(stream), None),
     };
-    let (close, disconnect, share) = Default::default();
-    Ok((stream, Arc::new(Peer { origin, is_tls, certified, close, disconnect, share })))
+    let (close, disconnect, share, principal) = Default::default();
+    Ok((stream, Arc::new(Peer { origin, is_tls, certified, close, disconnect, share, principal })))
 }
 
 async fn connection(node: &Arc<Node>, stream: TcpStream, slot: &Slot) -> io::Result<()> {

@@ -20,7 +20,6 @@ use crate::config::inputs::rights::record_publisher;
 use crate::event::Event;
 use crate::extension::Extension;
 use crate::kv::apply::apply_kv;
-use crate::kv::audit::key_actions;
 use crate::kv::command::KvCommand;
 use crate::lease::apply::restore_wait::{is_withheld, withheld};
 use crate::lease::apply::{acquire_lease, apply_lease, end_delay, release, revoke, unavailable, withdraw};
@@ -288,7 +287,7 @@ fn apply_as(
 
     let reply = match KvCommand::of(command) {
         Some(key_command) => {
-            check_feature_level(state, command).and_then(|()| apply_kv(state, key_command, principal.token()))?
+            check_feature_level(state, command).and_then(|()| apply_kv(state, key_command, Some(principal)))?
         }
         None => dispatch(state, command, term, events)?,
     };
@@ -306,7 +305,7 @@ fn apply_as(
     }
 
     record_publisher(state, principal, command);
-    record_audit(state, principal, [command.actions(), key_actions(command, &reply)].concat());
+    record_audit(state, principal, command.actions());
     Ok(reply)
 }
 

@@ -1,6 +1,8 @@
 //! Who made a change: principals, and the audit records of administrative writes.
 //!
-//! Invariant: audit records are numbered without gaps, so a reader knows when it has missed some.
+//! Invariants:
+//! - Audit records are numbered without gaps, so a reader knows when it has missed some.
+//! - Writes of keys cannot push the other records below half of the history.
 
 pub(crate) mod apply;
 
@@ -9,12 +11,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::kv::audit::KeyWrites;
 use crate::name::{MachineName, TokenName};
 use crate::table::Table;
 use crate::token::{Revision, UnixMillis};
 
 /// The caller that a node identified. Stored by position, so new variants go at the end.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Principal {
     /// A node, by its certificate.
     Node(MachineName),
@@ -92,4 +95,6 @@ pub struct AuditRecord {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AuditLog {
     records: Table<Revision, Arc<AuditRecord>>,
+    /// Derived from `records`.
+    pub(crate) key_writes: KeyWrites,
 }

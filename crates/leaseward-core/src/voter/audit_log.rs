@@ -59,23 +59,23 @@ pub(super) async fn run(mut published: watch::Receiver<Published>, dir: PathBuf)
     }
 }
 
-fn lines(records: &[AuditRecord], written: u64) -> String {
-    let missed = records.first().map_or(0, |first| first.number.saturating_sub(written.saturating_add(1)));
-    let actions = records.iter().flat_map(|record| {
+fn lines(records: &[AuditRecord], mut written: u64) -> String {
+    let mut lines = Vec::new();
+    for record in records {
+        // The state drops the records of keys first, so a gap can be anywhere.
+        let missed = record.number.saturating_sub(written.saturating_add(1));
+        lines.extend((missed > 0).then(|| json!({ "missed": missed })));
+        written = record.number;
+
         let at = jiff::Timestamp::from_millisecond(record.at.0 as i64).unwrap_or_default().to_string();
-        record.actions.iter().map(move |done| {
+        lines.extend(record.actions.iter().map(|done| {
             json!({
                 "at": at, "revision": record.revision.0, "principal": record.principal.to_string(),
                 "action": done.action, "object": done.object,
             })
-        })
-    });
-    (missed > 0)
-        .then(|| json!({ "missed": missed }))
-        .into_iter()
-        .chain(actions)
-        .map(|line| format!("{}\n", escape_json(&line.to_string(), false)))
-        .collect()
+        }));
+    }
+    lines.iter().map(|line| format!("{}\n", escape_json(&line.to_string(), false))).collect()
 }
 
 fn rotate_if_large(dir: &Path) -> io::Result<()> {

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use super::{Action, AuditLog, AuditRecord, Principal};
 use crate::command::Command;
 use crate::command::named::is_key_traffic;
+use crate::feature::SAFE_DEFAULTS;
+use crate::kv::audit::KeyWrites;
 use crate::limits::EVENT_HISTORY_MAX;
 use crate::record::stored::stored;
 use crate::server::Wanted;
@@ -13,10 +15,25 @@ use crate::state::capability::{Capability, Hooks};
 use crate::tls::TlsChange;
 use crate::token::Revision;
 
-stored!(AuditLog: records);
+stored!(AuditLog: records; key_writes);
 
 impl Capability for AuditLog {
-    const HOOKS: Hooks = Hooks::NONE;
+    const HOOKS: Hooks = Hooks {
+        loaded: |state| state.audit.key_writes = state.audit.index(),
+        check_invariants: |state| {
+            let is_current = state.audit.key_writes == state.audit.index();
+            is_current.ok_or_else(|| "the index of audited key writes differs from the records".to_owned())
+        },
+        ..Hooks::NONE
+    };
+}
+
+impl AuditLog {
+    fn index(&self) -> KeyWrites {
+        let mut index = KeyWrites::default();
+        self.records.values().for_each(|record| index.add(record));
+        index
+    }
 }
 
 impl State {
@@ -38,17 +55,23 @@ pub(crate) fn record_audit(state: &mut State, principal: &Principal, actions: Ve
     }
     let (number, revision) = (state.audit.records.get_max().map_or(0, |(_, last)| last.number) + 1, state.revision());
     let record = AuditRecord { number, revision, at: state.now(), principal: principal.clone(), actions };
-    state.audit.records.insert(revision, Arc::new(record));
-    if state.audit.records.len() > EVENT_HISTORY_MAX
-        && let Some(oldest) = state.audit.records.get_min().map(|(revision, _)| *revision)
-    {
-        state.audit.records.remove(&oldest);
+    let spares_others = state.feature_level() >= SAFE_DEFAULTS;
+    let AuditLog { records, key_writes } = &mut state.audit;
+    key_writes.add(&record);
+    records.insert(revision, Arc::new(record));
+
+    if records.len() > EVENT_HISTORY_MAX {
+        let surplus = key_writes.oldest_beyond(EVENT_HISTORY_MAX / 2).filter(|_| spares_others);
+        let oldest = surplus.or_else(|| records.keys().next().copied());
+        if let Some(removed) = oldest.and_then(|revision| records.remove(&revision)) {
+            key_writes.remove(&removed);
+        }
     }
 }
 
 impl Command {
     /// Returns what the audit log says about the command. Sessions, leases and reports are not audited, and
-    /// `key_actions` covers keys.
+    /// `kv::audit` covers keys.
     pub(crate) fn actions(&self) -> Vec<Action> {
         let single_action = |action: &str, object: String| vec![Action { action: action.to_owned(), object }];
         match self {

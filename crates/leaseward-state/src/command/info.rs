@@ -16,7 +16,7 @@ pub(crate) enum Proposer<'a> {
     Agent(Option<&'a MachineName>),
     /// A program, which must own the session that the command acts on.
     Client(Option<SessionId>),
-    /// As `Operator`, or a caller whose roles reach the keys. The command is not audited.
+    /// As `Operator`, or a caller whose roles reach the keys. Only its writes of keys are audited.
     KeyUser,
 }
 

@@ -6,6 +6,7 @@ mod leases;
 
 use std::sync::Arc;
 
+use super::audit::{NAMED_MAX, Write, record_each, record_folded};
 use super::command::KvCommand;
 use super::error::KvError;
 use super::history::END;
@@ -13,8 +14,9 @@ use super::reply::{TxnOutcome, number};
 use super::spec::{KeyRange, KeyValue};
 use super::txn::{Op, Put, Txn};
 use super::{ClientUrl, KvStore};
+use crate::audit::Principal;
 use crate::command::Outcome;
-use crate::feature::{KEY_OWNERS, KEYS};
+use crate::feature::{KEY_OWNERS, KEYS, SAFE_DEFAULTS};
 use crate::limits::keys::{QUOTA_BYTES_MAX, RESERVE_SHARE, RESERVE_THRESHOLD_BYTES};
 use crate::limits::{RESTORE_SKIPPED_REVISIONS, TEXT_BYTES_MAX};
 use crate::name::TokenName;
@@ -38,8 +40,20 @@ impl Capability for KvStore {
     };
 }
 
+/// Applies a command, and records in the audit log what it did to keys.
+pub(crate) fn apply_kv(state: &mut State, command: &KvCommand, caller: Option<&Principal>) -> Outcome {
+    let mut writes = Vec::new();
+    let reply = execute(state, command, caller.and_then(Principal::token), &mut writes)?;
+    match (command, caller) {
+        (KvCommand::AuditedTxn(_) | KvCommand::FencedTxn { .. }, Some(caller)) => record_each(state, caller, &writes),
+        _ if state.feature_level() < SAFE_DEFAULTS => {}
+        _ => record_folded(state, caller.unwrap_or(&Principal::Anonymous(String::new())), &writes),
+    }
+    Ok(reply)
+}
+
 /// `token` is the caller's access token, if it has one.
-pub(crate) fn apply_kv(state: &mut State, command: &KvCommand, token: Option<&TokenName>) -> Outcome {
+fn execute(state: &mut State, command: &KvCommand, token: Option<&TokenName>, writes: &mut Vec<Write>) -> Outcome {
     let token = token.filter(|_| state.feature_level() >= KEY_OWNERS);
     match command {
         KvCommand::SetQuota { bytes } => {
@@ -59,21 +73,29 @@ pub(crate) fn apply_kv(state: &mut State, command: &KvCommand, token: Option<&To
         KvCommand::Import { id, step } => import::step(state, *id, step)?,
         _ if state.kv.head.import.is_some() => return Err(KvError::Importing.into()),
         KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) => {
-            return Ok(transact(state, txn, token)?.reply());
+            return Ok(transact(state, txn, token, writes)?.reply());
         }
         KvCommand::FencedTxn { lease, token: given, txn } => {
             state.check_fence(lease, *given)?;
-            return Ok(transact(state, txn, token)?.reply());
+            return Ok(transact(state, txn, token, writes)?.reply());
         }
         KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl, token).map(number),
-        KvCommand::Revoke { id } => leases::revoke(state, *id)?,
+        KvCommand::Revoke { id } => {
+            writes.extend(state.kv.lease_keys(*id).take(NAMED_MAX + 1).map(Write::deletion));
+            leases::revoke(state, *id)?;
+        }
         KvCommand::Compact { revision } => compact::compact(&mut state.kv, *revision)?,
         KvCommand::Sweep => compact::sweep_on_request(state),
     }
     Ok(number(state.kv.revision()))
 }
 
-fn transact(state: &mut State, txn: &Txn, token: Option<&TokenName>) -> Result<TxnOutcome, KvError> {
+fn transact(
+    state: &mut State,
+    txn: &Txn,
+    token: Option<&TokenName>,
+    writes: &mut Vec<Write>,
+) -> Result<TxnOutcome, KvError> {
     txn.check()?;
     let (store, limits) = (&state.kv, history_limits(state));
     let (mut ops, mut versions, revision) = (Vec::new(), Vec::new(), store.revision() + 1);
@@ -94,8 +116,9 @@ fn transact(state: &mut State, txn: &Txn, token: Option<&TokenName>) -> Result<T
     let growth = u64::saturating_sub(written, replaced);
     check_quota(store, growth).or_else(|full| fits_reserve(state, growth, token).ok_or(full))?;
 
+    let audits_nested = state.feature_level() >= SAFE_DEFAULTS;
     let (store, mut versions) = (&mut state.kv, versions.into_iter());
-    for op in ops {
+    for op in &ops {
         match op {
             Op::Put(_) => store.history.push(versions.next().expect("each put has a version")),
             Op::Delete(delete) => {
@@ -109,6 +132,8 @@ fn transact(state: &mut State, txn: &Txn, token: Option<&TokenName>) -> Result<T
     if wrote {
         store.head.edit().changes += 1;
         compact::sweep_after_write(store, limits, written);
+        let audited = if audits_nested { ops } else { txn.branch(succeeded).iter().collect() };
+        writes.extend(audited.into_iter().filter_map(Write::of));
     }
     Ok(TxnOutcome { revision: store.revision(), succeeded, wrote })
 }

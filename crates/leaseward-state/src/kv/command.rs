@@ -55,7 +55,7 @@ pub enum KvCommand {
         /// The step.
         step: ImportStep,
     },
-    /// As [`KvCommand::Txn`], and the audit log records the keys that it writes.
+    /// As [`KvCommand::Txn`], but the audit log does not fold its writes.
     AuditedTxn(Txn),
     /// As [`KvCommand::AuditedTxn`], but refused unless a lease is held under a token.
     FencedTxn {

@@ -1,11 +1,13 @@
-//! Tests what tokens may do with each other's leases, the role that only reads, and the reserves for small holders.
+//! Tests what tokens may do with each other's leases, the role that only reads, the reserves for small holders,
+//! and the audit records of their writes.
 
 use leaseward_state::access::{AccessToken, Credential, Role};
-use leaseward_state::audit::Principal;
+use leaseward_state::audit::{AuditRecord, Principal};
 use leaseward_state::config::Digest;
 use leaseward_state::internal::create_key_token;
 use leaseward_state::internal::kv::*;
-use leaseward_state::{ClusterMillis, Command, Entry, Refusal, Reply, State, Term, UnixMillis};
+use leaseward_state::limits::EVENT_HISTORY_MAX;
+use leaseward_state::{ClusterMillis, Command, Entry, Refusal, Reply, Revision, State, Term, UnixMillis};
 
 use crate::driver::Driver;
 
@@ -118,4 +120,73 @@ fn long_lease_does_not_lengthen_the_wait_after_a_restore() {
     assert_eq!(state.session(session).unwrap().ttl_ms, longest as u64 * 1_000);
     state.begin_restore_wait();
     assert!(state.restore_wait().unwrap().as_secs() < 2 * 86_400);
+}
+
+fn delete(keys: KeyRange) -> KvCommand {
+    KvCommand::Txn(Op::Txn(Op::Delete(Delete { keys, prev_kv: false }).into()).into())
+}
+
+fn audited_after(state: &State, revision: Revision) -> Vec<String> {
+    let lines = |record: &AuditRecord| {
+        Vec::from_iter(record.actions.iter().map(|it| format!("{} {} {}", record.principal, it.action, it.object)))
+    };
+    state.audit_after(revision).flat_map(lines).collect()
+}
+
+#[test]
+fn every_kind_of_key_write_is_audited_once_a_minute() {
+    let mut state = teams();
+    let before = state.revision();
+    run(&mut state, "red", KvCommand::Grant { id: 1, ttl: 600 }).ok();
+    for command in [put("red/a", 1, 0), put("red/a", 2, 0), put("red/lock", 1, 1), KvCommand::Revoke { id: 1 }] {
+        run(&mut state, "red", command).ok();
+        state = State::restore(state.records().collect::<Vec<_>>()).unwrap();
+    }
+    let range = KeyRange { key: "red/a".into(), end: "red/c".into() };
+    for command in [put("red/a", 3, 0), delete(range), delete(KeyRange::one("absent"))] {
+        run(&mut state, "root", command).unwrap();
+    }
+    let mut later = Driver { state, now_ms: 60_000 };
+    later.apply(Command::from(put("red/a", 4, 0)).by(Principal::Program("red".parse().unwrap())));
+    assert_eq!(
+        audited_after(&later.state, before),
+        [
+            "token:red put_key key/red/a",
+            "token:red put_key key/red/lock",
+            "token:red delete_key key/red/lock",
+            "token:root put_key key/red/a",
+            "token:root delete_range key/red/a..red/c",
+            "token:red put_key key/red/a",
+        ]
+    );
+}
+
+#[test]
+fn many_writes_are_folded_but_hide_no_wider_delete() {
+    let mut state = teams();
+    let before = state.revision();
+    for number in 100..200 {
+        run(&mut state, "root", put(&format!("/{number}/a"), 1, 0)).unwrap();
+        run(&mut state, "root", delete(KeyRange::prefix(format!("/{number}/").as_str()))).unwrap();
+    }
+    run(&mut state, "root", put("/last", 1, 0)).unwrap();
+    run(&mut state, "root", delete(KeyRange::prefix("/"))).unwrap();
+    state.check_invariants().unwrap();
+    assert_eq!(
+        audited_after(&state, before)[16..],
+        ["token:root put_key *", "token:root delete_prefix *", "token:root delete_prefix key//"]
+    );
+}
+
+#[test]
+fn key_writes_do_not_push_administrative_records_out() {
+    let mut state = teams();
+    let first = state.audit_after(Revision(0)).next().unwrap().clone();
+    for number in 0..=EVENT_HISTORY_MAX {
+        let caller = Principal::Anonymous(number.to_string());
+        apply(&mut state, Command::from(put("a", 1, 0)).by(caller));
+    }
+    state.check_invariants().unwrap();
+    assert_eq!(state.audit_after(Revision(0)).count(), EVENT_HISTORY_MAX);
+    assert_eq!(state.audit_after(Revision(0)).next(), Some(&first));
 }
