@@ -129,8 +129,12 @@ pub const CERTIFICATE_BACKDATE: Duration = Duration::from_secs(86_400);
 /// The lifetime of a generated CA.
 pub const CA_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
 
-/// CA certificates in a chain. Each rotation adds one, so a client's CA file survives this many rotations.
+/// CA certificates that are imported from one file, and the rotations that a client's CA file survives.
 pub const CA_CHAIN_MAX: usize = 4;
+
+/// CA certificates in a chain: an intermediate and its bridge for each rotation, the first CA and a root.
+#[cfg(feature = "server")]
+pub(crate) const ROTATED_CHAIN_MAX: usize = 2 * CA_CHAIN_MAX + 2;
 
 /// How often a node with a new address announces it. Peers use an announcement for five times as long.
 pub const ADDRESS_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);

@@ -18,6 +18,8 @@ mod tests;
 pub mod tokens;
 
 #[cfg(feature = "server")]
+mod bridge;
+#[cfg(feature = "server")]
 mod certificate;
 #[cfg(feature = "server")]
 mod chain;
@@ -49,6 +51,7 @@ pub use self::{
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod internal {
+    pub use super::bridge::locks_out_openssl;
     pub use super::chain::{CaValidity, authority_chain, lacks_root, validity_of};
     pub use super::config::presented_chain;
     pub use super::etcd::{accept_etcd_client, client_certificate};

@@ -131,6 +131,23 @@ async fn an_operators_intermediate_issues_certificates_that_curl_accepts() {
     site.fails("leaseward --ca-file own.pem cert ca >own.pem", "cert ca --to");
     site.works(&format!("{curl}; leaseward lease ls --ca-file one.pem"));
     site.join("m1", "member").await;
+
+    let accepts = |site: &Site, files: &str| {
+        let client = format!("openssl s_client -connect {} -partial_chain -verify_return_error", site.api("n1"));
+        site.works(&format!("for it in {files}; do {client} -CAfile $it.pem </dev/null; done"));
+    };
+    accepts(&site, "one two root");
+    for name in ["three", "four"] {
+        let limit = "-addext basicConstraints=critical,CA:TRUE,pathlen:0";
+        site.works(&format!(
+            "{REQUEST} -CA root.pem -CAkey root.key {limit} -subj /CN={name} -keyout {name}.key -out {name}.pem"
+        ));
+    }
+    site.works("leaseward cert rotate-ca --ca-cert three.pem --ca-key three.key");
+    accepts(&site, "one two three root");
+    site.fails("leaseward cert rotate-ca --ca-cert four.pem --ca-key four.key", "OpenSSL");
+    site.works("leaseward cert rotate-ca --ca-cert four.pem --ca-key four.key --force");
+    accepts(&site, "four root");
 }
 
 #[tokio::test]

@@ -47,6 +47,9 @@ pub(crate) enum CertCommand {
         /// Abandon a rotation that is in its first phase, for example because the node with the new key is lost.
         #[arg(long)]
         restart: bool,
+        /// Proceed although a `pathlen` keeps OpenSSL clients with only the old CA file from connecting.
+        #[arg(long)]
+        force: bool,
     },
     /// Save the CA with its private key, which backups do not contain. Run it on a node.
     #[command(after_help = "Examples:\n  \

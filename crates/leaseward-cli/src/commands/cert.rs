@@ -68,10 +68,10 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
             note!("✓ certificate of {name} is revoked");
             Ok(())
         }
-        CertCommand::RotateCa { ca, restart } => {
+        CertCommand::RotateCa { ca, restart, force } => {
             let ca = ca_to_upload(session, &ca)?;
             if restart || ca.is_some() || status().await?.rotation.is_none() {
-                post(session, "/v1/tls/rotate", &RotateCa { ca }).await?;
+                post(session, "/v1/tls/rotate", &RotateCa { ca, force }).await?;
             }
 
             let pending =

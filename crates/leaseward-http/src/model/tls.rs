@@ -86,6 +86,9 @@ pub struct InitCa {
 pub struct RotateCa {
     /// The CA to use. Default: a new one.
     pub ca: Option<OwnCa>,
+    /// Proceed although a `pathlen` keeps OpenSSL clients with only the old CA file from connecting.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// A request to refuse plaintext.

@@ -221,6 +221,6 @@ async fn rotate(
     OptionalBody(body): OptionalBody<RotateCa>,
 ) -> Status {
     write.without_condition()?;
-    let next = api.replica.prepare_ca(signer(body.ca)?).await?;
+    let next = api.replica.prepare_ca(signer(body.ca)?, body.force).await?;
     change(&api, &write, TlsChange::Rotate(next)).await
 }

@@ -29,7 +29,7 @@ pub fn validity_of(der: &[u8]) -> Option<CaValidity> {
 }
 
 /// Compares the names, and the key identifiers if both certificates have them.
-fn has_issued(ca: &X509Certificate<'_>, child: &X509Certificate<'_>) -> bool {
+pub(super) fn has_issued(ca: &X509Certificate<'_>, child: &X509Certificate<'_>) -> bool {
     let key_id = ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
         _ => None,

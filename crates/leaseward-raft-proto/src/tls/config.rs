@@ -16,13 +16,14 @@ use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{NoClientAuth, WebPkiClientVerifier};
+use rustls::server::{NoClientAuth, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, server};
 
+use super::bridge::BridgeFirst;
 use super::certificate::key_id;
 use super::chain::{CaValidity, issuers};
 use super::client::{PROVIDER, ServerChain, TrustedCas, client_config, from_pem, roots};
@@ -61,7 +62,11 @@ impl Credentials {
             .map_err(|_| TlsError::unusable("the key file holds no unencrypted private key in PEM format"))?;
         let own = CertifiedKey::from_der(chain.clone(), key, &PROVIDER)
             .map_err(|error| TlsError::unusable(format!("the private key does not fit the certificate: {error}")))?;
+        let own = Arc::new(own);
+        // An operator's own chain is sent as it is.
+        let for_clients = source.trust.current.is_some().then(|| Arc::new(BridgeFirst(Arc::clone(&own))));
         let own = Arc::new(SingleCertAndKey::from(own));
+        let served = for_clients.map_or::<Arc<dyn ResolvesServerCert>, _>(own.clone(), |it| it);
         let roots = roots(from_pem(&source.ca).map_err(|error| error.about("the CA file"))?)?;
 
         let server = |port: Port, clients: Arc<dyn ClientCertVerifier>| {
@@ -69,13 +74,13 @@ impl Credentials {
                 .with_protocol_versions(&[&TLS13])
                 .expect("ring supports TLS 1.3")
                 .with_client_cert_verifier(clients)
-                .with_cert_resolver(own.clone());
+                .with_cert_resolver(Arc::clone(&served));
             config.alpn_protocols = port.protocols();
             config.send_tls13_tickets = 0;
             Arc::new(config)
         };
         let mut client = client_config(ClusterCas(roots.clone(), certificate.cluster.clone()));
-        client.client_auth_cert_resolver = own.clone();
+        client.client_auth_cert_resolver = own;
 
         let credentials = Self {
             chains: Mutex::default(),

@@ -20,7 +20,7 @@ use super::certificate::{key_id, sha256, x509};
 use super::client::from_pem;
 use super::identity::SCHEME;
 use super::{TlsError, to_pem};
-use crate::limits::{CA_CHAIN_MAX, CA_LIFETIME, CERTIFICATE_BACKDATE};
+use crate::limits::{CA_CHAIN_MAX, CA_LIFETIME, CERTIFICATE_BACKDATE, ROTATED_CHAIN_MAX};
 use crate::runtime::clock::wall_millis;
 use crate::runtime::random;
 
@@ -162,12 +162,14 @@ impl Signer {
     pub fn succeeding(mut self, old: &Self) -> Result<Self, TlsError> {
         let bridge = old.certify(&self)?;
         let chain = &mut self.authority.chain;
-        // OpenSSL ends a path at the first self-signed certificate.
-        chain.retain(|der| x509(der).is_ok_and(|parsed| parsed.issuer() != parsed.subject()));
-        chain.truncate(CA_CHAIN_MAX - 1);
+        // OpenSSL ends a path at the first self-signed certificate, so the bridge replaces this CA's own.
+        if x509(&chain[0]).is_ok_and(|parsed| parsed.issuer() == parsed.subject()) {
+            chain.clear();
+        }
         chain.push(bridge);
-        chain.extend(old.authority.chain.iter().cloned());
-        chain.truncate(CA_CHAIN_MAX);
+        let earlier: Vec<_> = old.authority.chain.iter().filter(|der| !chain.contains(der)).cloned().collect();
+        chain.extend(earlier);
+        chain.truncate(ROTATED_CHAIN_MAX);
         Ok(self)
     }
 

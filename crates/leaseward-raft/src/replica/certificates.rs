@@ -27,6 +27,7 @@ use crate::replica::local::LocalNode;
 use crate::replica::view::NodeView;
 use crate::runtime::BoxedFuture;
 use crate::runtime::clock::wall_millis;
+use crate::tls::internal::locks_out_openssl;
 use crate::tls::tokens::{Secret, hash};
 use crate::tls::{Certificate, Key, Signer, Tls, TlsError, is_due};
 use crate::types::{NodeId, VotingEligibility};
@@ -108,9 +109,17 @@ impl Replica {
     /// Saves the key of the next CA on this node, and returns the CA for [`TlsChange::Rotate`].
     ///
     /// # Errors
-    /// If this node lacks the current CA's key, or cannot write the new one.
-    pub async fn prepare_ca(&self, next: Signer) -> Result<Authority, TlsError> {
-        let next = next.succeeding(&self.parts.certificates.signer(self.read().await?.state.authority()?).await?)?;
+    /// If this node lacks the current CA's key, or cannot write the new one. Without `force`, also if OpenSSL clients
+    /// that have the current CA would refuse the new one.
+    pub async fn prepare_ca(&self, next: Signer, force: bool) -> Result<Authority, TlsError> {
+        let current = self.parts.certificates.signer(self.read().await?.state.authority()?).await?;
+        let next = next.succeeding(&current)?;
+        if !force && locks_out_openssl(current.authority(), next.authority()) {
+            let why = "the rotation would lock out OpenSSL clients, such as curl and Python, that have the old CA file: \
+                       the pathlen of the current CA or its root allows no new CA below it; append the new CA's \
+                       certificate to each client's CA file, then pass it with --ca-cert, and add --force";
+            return Err(TlsError::new(Code::WrongState, why));
+        }
         self.parts
             .certificates
             .require_tls()?

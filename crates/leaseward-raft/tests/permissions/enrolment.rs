@@ -80,7 +80,7 @@ async fn the_ca_key_alone_does_not_enrol_a_key() {
 #[tokio::test]
 async fn a_rotation_waits_for_absent_machines() {
     let cluster = Cluster::start().await;
-    let next = cluster.replica.prepare_ca(Signer::generate().unwrap()).await.unwrap();
+    let next = cluster.replica.prepare_ca(Signer::generate().unwrap(), false).await.unwrap();
     cluster.change(TlsChange::Rotate(next.clone())).await;
     for absent in ["n2", "m1", "m2"] {
         assert_ne!(cluster.commit(Command::Tls(Box::new(TlsChange::AdvanceRotation))).await, Reply::Done);
