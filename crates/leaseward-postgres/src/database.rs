@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use leaseward_state::UnixMillis;
 
 use crate::error::DatabaseError;
@@ -34,8 +35,9 @@ impl Database {
     /// The default of [`Database::max_ttl`].
     pub const DEFAULT_MAX_TTL: Duration = Duration::from_secs(60);
 
-    /// Parses a connection URL, or a string of `key=value` pairs. If `PGSSLMODE` or `PGCHANNELBINDING` requires
-    /// protection and the URL does not decide, the variable applies.
+    /// Parses a connection URL, or a string of `key=value` pairs. Without `sslmode`, a server beyond loopback must use
+    /// TLS, and prove its identity by SCRAM channel binding or by a verified certificate. If `PGSSLMODE` or
+    /// `PGCHANNELBINDING` requires protection and the URL does not decide, the variable applies.
     ///
     /// # Errors
     /// [`DatabaseError::Setup`] if it is invalid.
@@ -101,6 +103,34 @@ impl Database {
 /// Loads the hosts' last known addresses from `file`, and saves them there, so that a node restarts without DNS.
 pub fn keep_addresses_in(database: &Database, file: PathBuf) {
     database.target.resolver.keep_in(file);
+}
+
+/// Sets whether a node may connect without authenticating the server, as releases up to 0.1.2 did. Returns whether it
+/// does, which a URL with an `sslmode` or a local server never needs.
+#[must_use]
+pub fn set_exempt(database: &Database, is_allowed: bool) -> bool {
+    let is_exempt = is_allowed && database.target.authenticates_by_default();
+    *database.target.authentication.exemption() = is_exempt.then(|| "no check has reached the database yet".to_owned());
+    is_exempt
+}
+
+/// Returns why the node still needs its exemption, if it has one.
+#[must_use]
+pub fn exemption(database: &Database) -> Option<String> {
+    database.target.authentication.exemption().clone()
+}
+
+/// Returns whether the node would work without its exemption. A refusal becomes the reason of [`exemption`].
+pub fn can_authenticate(database: &Database) -> BoxFuture<'_, bool> {
+    Box::pin(async move {
+        let outcome = database.target.check_authentication().await;
+        if let (Err(DatabaseError::Setup(why)), Some(reason)) =
+            (&outcome, database.target.authentication.exemption().as_mut())
+        {
+            reason.clone_from(why);
+        }
+        outcome.is_ok()
+    })
 }
 
 /// Returns the first expiry among the certificates that the last connection relied on.

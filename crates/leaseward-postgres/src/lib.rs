@@ -44,7 +44,9 @@ pub use self::tables::{BULK_WITHIN, Tables};
 /// Unstable items for Leaseward's other crates.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::database::{certificate_expiry, inherited_options, keep_addresses_in};
+    pub use crate::database::{
+        can_authenticate, certificate_expiry, exemption, inherited_options, keep_addresses_in, set_exempt,
+    };
     pub use crate::lock::is_head_locked;
     #[cfg(feature = "simulation")]
     pub use crate::model::{DatabaseModel, ModelRoute};

@@ -14,7 +14,7 @@ use tokio_postgres::{AsyncMessage, Client, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::database::Database;
+use crate::database::{Database, exemption};
 use crate::error::DatabaseError;
 
 /// A timeout for statements that carry snapshots or content.
@@ -81,6 +81,8 @@ struct Connection {
     client: Client,
     host: usize,
     tls: MakeRustlsConnect,
+    /// Whether the server may be unauthenticated. Such a connection ends with the node's exemption.
+    is_exempt: bool,
     /// Ends with the reason why the connection closed, if it knows one.
     driver: AbortOnDropHandle<Option<DatabaseError>>,
 }
@@ -106,7 +108,9 @@ impl Tables {
     }
 
     async fn connection(&mut self) -> Result<Connection, DatabaseError> {
-        if let Some((idle, since)) = self.idle.take().filter(|(idle, _)| !idle.client.is_closed()) {
+        let is_usable =
+            |idle: &Connection| !idle.client.is_closed() && (!idle.is_exempt || exemption(&self.database).is_some());
+        if let Some((idle, since)) = self.idle.take().filter(|(idle, _)| is_usable(idle)) {
             let time_limit = self.database.connects_within();
             if since.elapsed() < TEST_AFTER
                 || matches!(timeout(time_limit, idle.client.batch_execute("")).await, Ok(Ok(())))
@@ -152,6 +156,7 @@ impl Tables {
 
 impl Connection {
     async fn open(database: &Database, attempt: Option<Duration>) -> Result<Self, DatabaseError> {
+        let is_exempt = exemption(database).is_some();
         let ((client, mut connection, tls), host) = database.target.connect(attempt).await?;
         let driver = spawn(async move {
             loop {
@@ -169,7 +174,7 @@ impl Connection {
                 }
             }
         });
-        Ok(Self { client, host, tls, driver: AbortOnDropHandle::new(driver) })
+        Ok(Self { client, host, tls, is_exempt, driver: AbortOnDropHandle::new(driver) })
     }
 
     async fn cancel(self) {

@@ -4,6 +4,7 @@
 //! - No text from this module contains the password, also not for an invalid URL.
 //! - The hosts are tried concurrently, so a dead one does not lengthen an outage.
 
+mod authentication;
 mod certificate;
 mod environment;
 #[cfg(feature = "fuzzing")]
@@ -31,6 +32,7 @@ use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{Client, Config, Connection, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+use self::authentication::Authentication;
 use self::certificate::Expiry;
 use self::environment::{DefaultOption, Environment};
 use self::resolver::Resolver;
@@ -54,6 +56,9 @@ const HEAD_START: Duration = Duration::from_millis(50);
 pub(crate) type Connected =
     (Client, Connection<Socket, <MakeRustlsConnect as MakeTlsConnect<Socket>>::Stream>, MakeRustlsConnect);
 
+/// A failed attempt to connect, with the server's code if the server refused.
+type Failure = (DatabaseError, Option<SqlState>);
+
 #[derive(Clone)]
 pub(crate) struct Target {
     options: Options,
@@ -67,6 +72,7 @@ pub(crate) struct Target {
     /// The host that is tried first, shared by all connections.
     first: Arc<AtomicUsize>,
     pub(crate) password_file: Option<PathBuf>,
+    pub(crate) authentication: Arc<Authentication>,
 }
 
 /// Returns the URL with the options that libpq would take from this process's environment, and their sources.
@@ -110,6 +116,7 @@ impl Target {
             connect_timeout: time_limit.map(|time_limit| time_limit.min(CONNECT_TIMEOUT_MAX)),
             first: Arc::default(),
             password_file: None,
+            authentication: Arc::default(),
         })
     }
 
@@ -148,12 +155,7 @@ impl Target {
             let host = (first + position) % self.hosts.len();
             let connect = async {
                 let host = &self.hosts[host];
-                let addresses = match host.address {
-                    None if !host.is_socket() => {
-                        self.resolver.addresses(&host.name, retry_after.map_or(RESOLVE_TIMEOUT, |_| time_limit)).await?
-                    }
-                    address => Vec::from_iter(address),
-                };
+                let addresses = self.addresses(host, retry_after.map_or(RESOLVE_TIMEOUT, |_| time_limit)).await?;
                 let deadline = retry_after.map_or_else(Instant::now, |_| began) + time_limit;
                 let timed_out = DatabaseError::Unavailable(format!("timed out after {time_limit:?}"));
                 timeout_at(deadline, self.connect_to(host, addresses)).await.unwrap_or(Err(timed_out))
@@ -181,14 +183,30 @@ impl Target {
         Err(if is_setup { DatabaseError::Setup(reason) } else { DatabaseError::Unavailable(reason) })
     }
 
-    /// Tries all addresses of a host at once.
+    /// A socket has no address.
+    async fn addresses(&self, host: &Host, time_limit: Duration) -> Result<Vec<IpAddr>, DatabaseError> {
+        match host.address {
+            None if !host.is_socket() => self.resolver.addresses(&host.name, time_limit).await,
+            address => Ok(Vec::from_iter(address)),
+        }
+    }
+
     async fn connect_to(&self, host: &Host, addresses: Vec<IpAddr>) -> Result<Connected, DatabaseError> {
+        if self.must_authenticate(&addresses) {
+            return self.connect_authenticated(host, &addresses).await;
+        }
+        self.attempt(host, &addresses).await.map_err(|(error, _)| error)
+    }
+
+    /// Tries all addresses of a host at once.
+    async fn attempt(&self, host: &Host, addresses: &[IpAddr]) -> Result<Connected, Failure> {
         let expiry = ExpirySlot::default();
         let (target, owned_host, slot) = (self.clone(), host.clone(), Arc::clone(&expiry));
         let prepared = spawn_blocking(move || target.prepare(&owned_host, slot)).await;
-        let (config, tls) = prepared.map_err(|error| DatabaseError::Unavailable(error.to_string()))??;
+        let prepared = prepared.unwrap_or_else(|error| Err(DatabaseError::Unavailable(error.to_string())));
+        let (config, tls) = prepared.map_err(|error| (error, None))?;
 
-        let mut configs: Vec<_> = addresses.into_iter().map(|ip| config.clone().hostaddr(ip).clone()).collect();
+        let mut configs: Vec<_> = addresses.iter().map(|ip| config.clone().hostaddr(*ip).clone()).collect();
         if configs.is_empty() {
             configs.push(config);
         }
@@ -201,7 +219,7 @@ impl Target {
 
     /// Connects to one address, with the second attempt of `allow` and `prefer`. Unlike in libpq, neither a wrong
     /// password nor a failed verification leads to plaintext.
-    async fn negotiate(&self, mut config: Config, tls: MakeRustlsConnect) -> Result<Connected, DatabaseError> {
+    async fn negotiate(&self, mut config: Config, tls: MakeRustlsConnect) -> Result<Connected, Failure> {
         let error = match config.connect(tls.clone()).await {
             Ok((client, connection)) => return Ok((client, connection, tls)),
             Err(error) => error,
@@ -213,7 +231,7 @@ impl Target {
         let (mode, description) = match config.get_ssl_mode() {
             SslMode::Prefer if refuses_tls => (SslMode::Disable, "without"),
             _ if self.option("sslmode") == Some("allow") => (SslMode::Prefer, "with"),
-            _ => return Err(first),
+            _ => return Err((first, error.code().cloned())),
         };
 
         match config
@@ -224,9 +242,9 @@ impl Target {
         {
             Ok((client, connection)) => Ok((client, connection, tls)),
             Err(second @ DatabaseError::Setup(_)) if second != first => {
-                Err(DatabaseError::Setup(format!("{first}; {description} TLS: {second}")))
+                Err((DatabaseError::Setup(format!("{first}; {description} TLS: {second}")), None))
             }
-            Err(second) => Err(second),
+            Err(second) => Err((second, None)),
         }
     }
 

@@ -9,6 +9,7 @@
 
 mod applier;
 mod catch_up;
+pub(crate) mod exemption;
 mod follower;
 mod health;
 mod leader;
@@ -154,6 +155,7 @@ impl DatabaseLog {
             timing: self.node.settings.timing,
         };
         tokio::join!(
+            exemption::end(&self.node),
             probe.run(self.metrics.subscribe()),
             follower::run(&self),
             confirm,

@@ -43,6 +43,7 @@ pub use legacy::*;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::consensus::benchmark::apply_encoded;
+    pub use crate::database::exemption::inherit_exemption;
     pub use crate::hosting::Hosting;
     pub use crate::replica::health::credentials::{note_refusal, note_token_use};
     pub use crate::replica::health::marker::{former_peers, save_former_peers, successor_in};

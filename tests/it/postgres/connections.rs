@@ -4,10 +4,13 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 
-use leaseward_raft::Database;
+use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_raft::postgres::Tables;
 use leaseward_raft::postgres::internal::{certificate_expiry, survey};
-use leaseward_state::Code;
+use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
+use leaseward_state::feature::{FEATURE_LEVEL, SAFE_DEFAULTS};
+use leaseward_state::propose::Propose as _;
+use leaseward_state::{Code, Command};
 use leaseward_test_support::left_out;
 use leaseward_tests::postgres::{PASSWORD, Postgres};
 use leaseward_tests::{WAIT_MAX, eventually, free_port, signal};
@@ -184,4 +187,102 @@ async fn each_sslmode_verifies_what_it_promises() {
     if let Err(error) = Tables::new(verified, WAIT_MAX).head().await {
         assert!(error.to_string().contains("version 1"), "{error}");
     }
+}
+
+/// Linux connects this address to loopback, but it is no loopback address.
+const REMOTE: &str = "0.0.0.0";
+
+/// Creates the self-signed certificate `own` for another name, `old` of X.509 version 1, and `signed` from `ca`.
+fn create_certificates(postgres: &Postgres) -> bool {
+    if !Path::new("/usr/bin/openssl").exists() {
+        left_out!("openssl is not installed");
+        return false;
+    }
+    let script = r#"
+        new() { n=$1; shift; openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=$n -keyout $n.key "$@"; }
+        new own -x509 -out own.pem; new ca -x509 -out ca.pem
+        new old -new | openssl x509 -req -signkey old.key -out old.pem
+        new signed -x509 -CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -out signed.pem"#;
+    postgres.run("/bin/sh", &["-ec", script]);
+    true
+}
+
+/// Restarts the server with a certificate, or without TLS, and with one method of authentication.
+async fn serve(postgres: &mut Postgres, certificate: Option<&str>, access: &str) {
+    postgres.stop();
+    let tls = |name| format!("ssl = on\nssl_cert_file = '../{name}.pem'\nssl_key_file = '../{name}.key'");
+    postgres.configure(&certificate.map_or_else(|| "ssl = off".to_owned(), tls));
+    fs::write(postgres.path("data/pg_hba.conf"), format!("local all postgres trust\n{access}")).unwrap();
+    postgres.start().await;
+}
+
+#[tokio::test]
+async fn a_remote_server_must_prove_itself_unless_the_url_has_an_sslmode() {
+    let Some(mut postgres) = Postgres::new().await.filter(create_certificates) else { return };
+    let root = format!("sslrootcert={}", postgres.path("ca.pem").display());
+    let named = format!("{root} host=signed");
+    let (scram, cleartext) = ("host all app all scram-sha-256", "host all app all password");
+    let cases: [(_, _, &[(&str, &str)]); _] = [
+        (None, scram, &[("", "does not support TLS"), ("sslmode=prefer", ""), ("hostaddr=127.0.0.1", "")]),
+        (Some("own"), scram, &[("", ""), ("password=x", "password authentication"), (&root, "CA:TRUE")]),
+        (Some("old"), scram, &[("", ""), ("ssl_max_protocol_version=TLSv1.2", ""), ("channel_binding=disable", "ssl")]),
+        (Some("own"), "hostnossl all app all scram-sha-256", &[("", "pg_hba.conf")]),
+        (Some("own"), "host all app all trust", &[("", "channel binding")]),
+        (Some("signed"), cleartext, &[("", "not trusted"), (&root, "not for db"), (&named, "")]),
+    ];
+    for (certificate, access, attempts) in cases {
+        serve(&mut postgres, certificate, access).await;
+        for (options, cause) in attempts {
+            let all = format!("host=db hostaddr={REMOTE} port={} password={PASSWORD} {options}", postgres.port);
+            match Tables::new(database(&all), WAIT_MAX).head().await {
+                Ok(_) => assert_eq!(*cause, "", "{certificate:?}, {access}, {options}"),
+                Err(error) => {
+                    assert!(!cause.is_empty() && error.to_string().contains(cause), "{access}, {options}: {error}");
+                    assert_eq!(error.code(), Code::DatabaseSetup);
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgraded_node_uses_plaintext_until_the_database_has_tls_and_never_again() {
+    let Some(mut postgres) = Postgres::new().await.filter(create_certificates) else { return };
+    let (dir, url) = (tempfile::tempdir().unwrap(), postgres.url().replace("127.0.0.1", REMOTE));
+    let address = ([127, 0, 0, 1], free_port()).into();
+    let start = async |query: &str, feature_level| {
+        let (mut settings, mut options) = (Settings::new("n1", dir.path(), address), StartOptions::default());
+        (settings.feature_level, options.database) = (feature_level, Database::new(&format!("{url}{query}")).ok());
+        Replica::start_with(settings, Start::Bootstrap, options).await
+    };
+    let commits = async |node: &Replica| {
+        let open = || Command::OpenSession { name: "a".into(), ttl_ms: 60_000 }.into();
+        eventually("a write commits", async || node.propose(open()).await.is_ok()).await;
+    };
+    let finish = async |node: &Replica| node.ask_self(RpcRequest::Members(MemberChange::FinishUpgrade)).await;
+    assert_eq!(start("", FEATURE_LEVEL).await.err().unwrap().code(), Code::DatabaseSetup, "a new node is not exempt");
+
+    let released = start("?sslmode=prefer", SAFE_DEFAULTS - 1).await.unwrap();
+    commits(&released).await;
+    released.stop().await;
+    drop(released);
+    fs::remove_file(dir.path().join("database-authenticated")).unwrap();
+
+    let node = start("", FEATURE_LEVEL).await.unwrap();
+    commits(&node).await;
+    let cause = || node.local_health().unauthenticated_database;
+    eventually("the cause is reported", async || cause().unwrap().contains("does not support TLS")).await;
+    assert!(matches!(finish(&node).await, RpcResponse::Failed { why, .. } if why.contains("locked out")));
+
+    let scram = "host all app all scram-sha-256";
+    serve(&mut postgres, Some("own"), scram).await;
+    eventually("the upgrade finishes", async || matches!(finish(&node).await, RpcResponse::Done)).await;
+    node.stop().await;
+    drop(node);
+
+    serve(&mut postgres, None, scram).await;
+    let node = start("", FEATURE_LEVEL).await.unwrap();
+    let is_refused = async || node.leasing().problem.is_some_and(|(code, _)| code == Code::DatabaseSetup);
+    eventually("plaintext is refused", is_refused).await;
+    node.stop().await;
 }

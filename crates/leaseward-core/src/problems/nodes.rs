@@ -73,6 +73,14 @@ fn node_problems(survey: &Survey, node: &SurveyedNode) -> Vec<Problem> {
             format!("the disk of node {name} is slow or stalled: {reason}; check that disk ({})", Code::DiskSlow);
         problems.push(coded(kinds::DISK_SLOW, Code::DiskSlow.as_str(), text));
     }
+    if let Some(why) = &response.health.unauthenticated_database {
+        let text = format!(
+            "node {name} uses the leasing database without authenticating it, and the upgrade cannot be finished \
+             until that ends: {why}"
+        );
+        let next = format!("leaseward explain {}", Code::DatabaseSetup);
+        problems.push(kinds::DEFAULT_CHANGES.of("node", name, text).then(next));
+    }
     if !response.health.etcd_limits.is_empty() {
         let text = format!("the etcd port of node {name} uses {}", response.health.etcd_limits.join(", and "));
         problems.push(kinds::ETCD_NEAR_LIMIT.of("node", name, text).then("leaseward token ls"));

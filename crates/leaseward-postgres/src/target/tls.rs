@@ -1,4 +1,4 @@
-//! TLS to the database, with libpq's meaning of `sslmode`.
+//! TLS to the database, with libpq's meaning of `sslmode`. `authentication.rs` decides for a URL without one.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex};
 use leaseward_os::internal::{Trust, read_certificates};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -139,9 +141,22 @@ struct Verifier {
 }
 
 impl Verifier {
-    /// Returns whether a certificate passes unread. rustls cannot read X.509 version 1, which `openssl x509` creates.
-    fn ignores(&self, certificate: &CertificateDer<'_>) -> bool {
-        !self.checks_key && ParsedCertificate::try_from(certificate).is_err()
+    /// Verifies the handshake's signature if rustls cannot read the certificate, as with X.509 version 1, which
+    /// `openssl x509` creates. Channel binding proves nothing unless the server has the certificate's key.
+    fn verify_by_key(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Option<Result<HandshakeSignatureValid, rustls::Error>> {
+        let unreadable = ParsedCertificate::try_from(certificate).err()?;
+        if !self.checks_key {
+            return Some(Ok(HandshakeSignatureValid::assertion()));
+        }
+        // TLS 1.2 signs with the same schemes, unless the server is too old for RSA-PSS.
+        Some(certificate::parse(certificate).ok_or(unreadable).and_then(|fields| {
+            verify_tls13_signature_with_raw_key(message, &fields.public_key().raw.into(), signed, &self.algorithms)
+        }))
     }
 
     /// Returns the chain's first expiry, if it is verified.
@@ -152,12 +167,12 @@ impl Verifier {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<Option<Expiry>, rustls::Error> {
+        let Some(trusted) = &self.trusted else { return Ok(None) };
         let fields = certificate::parse(end_entity);
         // X.509 encodes version 3 as 2.
-        if self.checks_key && fields.as_ref().is_some_and(|fields| fields.version().0 < 2) {
+        if fields.as_ref().is_some_and(|fields| fields.version().0 < 2) {
             return Err(refused("X.509 version 1 is not supported; reissue it with a subjectAltName extension"));
         }
-        let Some(trusted) = &self.trusted else { return Ok(None) };
         let parsed = ParsedCertificate::try_from(end_entity)?;
         let fields = fields.ok_or(CertificateError::BadEncoding)?;
 
@@ -220,10 +235,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        if self.ignores(certificate) {
-            return Ok(HandshakeSignatureValid::assertion());
-        }
-        verify_tls12_signature(message, certificate, signed, &self.algorithms)
+        self.verify_by_key(message, certificate, signed)
+            .unwrap_or_else(|| verify_tls12_signature(message, certificate, signed, &self.algorithms))
     }
 
     fn verify_tls13_signature(
@@ -232,10 +245,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        if self.ignores(certificate) {
-            return Ok(HandshakeSignatureValid::assertion());
-        }
-        verify_tls13_signature(message, certificate, signed, &self.algorithms)
+        self.verify_by_key(message, certificate, signed)
+            .unwrap_or_else(|| verify_tls13_signature(message, certificate, signed, &self.algorithms))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -161,6 +161,10 @@ impl Options {
         self.0.get(key).map(String::as_str)
     }
 
+    pub(super) fn set(&mut self, key: &str, value: &str) {
+        self.0.insert(key.to_owned(), value.to_owned());
+    }
+
     /// Sets an option unless it has a value. Returns whether it did.
     pub(super) fn set_default(&mut self, key: &str, value: &str) -> bool {
         !self.0.contains_key(key) && self.0.insert(key.to_owned(), value.to_owned()).is_none()

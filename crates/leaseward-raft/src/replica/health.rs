@@ -11,6 +11,7 @@ pub(super) mod superseded;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use leaseward_postgres::internal::exemption;
 use leaseward_state::Code;
 use leaseward_state::internal::NodeHealth;
 use tokio::sync::watch;
@@ -171,6 +172,7 @@ impl Health {
             slow_disk: self.slow_disk(),
             is_disk_stalled: self.stalled_disk().is_some(),
             low_disk: self.disk.space().warning(),
+            unauthenticated_database: self.node.database().and_then(exemption),
             used_tokens: self.credentials.used(),
             failed_transfers: self.outgoing.failures(),
             transfers: self.outgoing.progress(),

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use leaseward_postgres::internal::certificate_expiry;
+use leaseward_postgres::internal::{can_authenticate, certificate_expiry, exemption};
 use leaseward_postgres::{BULK_WITHIN, Database, Tables};
 use leaseward_state::{Code, UnixMillis};
 
+use crate::database::exemption::inherit_exemption;
 use crate::database::verify::{VerifyError, verify};
 use crate::database::{Health, allowance, mark, resumes_within};
 use crate::replica::Replica;
@@ -74,8 +75,13 @@ impl LeasingStatus {
     /// As [`LeasingStatus::probe`], with the timeouts of a cluster whose machines have this TTL.
     pub async fn probe_for_ttl(database: &Database, settings: &Settings, ttl: Option<Duration>) -> Self {
         let health = Health::default();
+        let is_exempt = inherit_exemption(&settings.data, database);
         let problem = inspect(database, settings, &health).await.err();
-        Self { problem, ..Self::new(Some(database), Some(&health), settings, allowance(database, ttl)) }
+        let mut status = Self::new(Some(database), Some(&health), settings, allowance(database, ttl));
+        if is_exempt && problem.is_none() && !can_authenticate(database).await {
+            status.warnings.extend(exemption(database).map(|why| format!("the upgrade cannot be finished: {why}")));
+        }
+        Self { problem, ..status }
     }
 }
 

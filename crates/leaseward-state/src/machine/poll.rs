@@ -133,7 +133,7 @@ pub struct NodeHealth {
     pub problems: Option<Vec<Problem>>,
     /// The limits of its etcd port that are nearly reached, each with its use.
     pub etcd_limits: Vec<String>,
-    /// Its scheduled backups. `None` if it has no scheduler, as an embedded node.
+    /// Its scheduled backups. `None` if it has no scheduler.
     pub backups: Option<super::backups::BackupReport>,
     /// Its latest period without a leader. `None` if it keeps no such record.
     pub renewal_gap: Option<crate::notify::quorum::RenewalGap>,
@@ -161,6 +161,9 @@ pub struct NodeHealth {
     /// Set while its disk has little space, with the sizes and the consequence.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub low_disk: Option<String>,
+    /// Why it cannot authenticate the leasing database, while it is exempt from that as an upgraded node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unauthenticated_database: Option<String>,
     /// When each access token that has an expiry was last presented to it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub used_tokens: BTreeMap<crate::TokenName, crate::UnixMillis>,

@@ -5,6 +5,7 @@
 use std::env;
 use std::time::Duration;
 
+use leaseward_raft::internal::inherit_exemption;
 use leaseward_raft::postgres::internal::{certificate_expiry, complete_url, inherited_options, survey};
 use leaseward_raft::postgres::{Reign, Tables};
 use leaseward_raft::runtime::clock::wall_millis;
@@ -47,8 +48,12 @@ pub(super) fn configure(file: &mut SettingsFile, arguments: &SetupArguments) -> 
         Some(url) => Some(store_url(file, url)?),
         None => file.draft()?.leasing.database()?,
     };
-    if let Some(database) = database.as_ref().filter(|_| !file.is_in_use) {
-        detach_from_shell(file, database)?;
+    if let Some(database) = &database {
+        // A repeated `init` or `join` connects as the node does.
+        _ = inherit_exemption(&draft.node.data, database);
+        if !file.is_in_use {
+            detach_from_shell(file, database)?;
+        }
     }
     Ok(database)
 }

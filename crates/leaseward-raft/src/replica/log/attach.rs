@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::database::offline::{self, Image};
-use crate::database::query_timeout;
+use crate::database::{exemption, query_timeout};
 use crate::hosting::Hosting;
 use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
@@ -51,7 +51,15 @@ pub(crate) fn check_backend(data: &DataDir, database: Option<&Database>) -> Resu
         );
         return Err(refused(Code::BackendMismatch, reason));
     }
+    database.map_or(Ok(()), |database| settle_exemption(data, database))?;
     Ok(data.set_backend(configured)?)
+}
+
+/// Decides whether the node must authenticate the database. Call it before the directory becomes that of a PostgreSQL
+/// cluster.
+pub(crate) fn settle_exemption(data: &DataDir, database: &Database) -> Result<(), StartError> {
+    exemption::settle(data.path(), database)
+        .map_err(|error| StartError::Io { what: format!("cannot update {}", data.path().display()), error })
 }
 
 fn occupied(database: &Database) -> StartError {

@@ -3,11 +3,13 @@
 //!
 //! Invariants:
 //! - The level rises only to one that every node has just reported as supported. No node can join meanwhile.
+//! - It reaches [`SAFE_DEFAULTS`] only when no node relies on an unauthenticated database.
 //! - A node that does not support the cluster's level cannot join.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use leaseward_state::feature::SAFE_DEFAULTS;
 use leaseward_state::{Code, Command, Reply};
 use tracing::info;
 
@@ -56,6 +58,18 @@ impl Members {
         if !behind.is_empty() && !broken(Rule::Upgrade) {
             let names: Vec<_> = behind.iter().map(|(name, level)| format!("{name} supports level {level}")).collect();
             return failed(format!("not every node supports feature level {highest}: {}", names.join(", ")));
+        }
+
+        if self.node.database().is_some() && self.view.feature_level() < SAFE_DEFAULTS && highest >= SAFE_DEFAULTS {
+            for (id, node) in &nodes {
+                let cause = match self.report_of(*id).await.map(|health| health.unauthenticated_database) {
+                    Some(None) => continue,
+                    Some(Some(why)) => format!("would be locked out of the leasing database: {why}"),
+                    None => "did not report whether it authenticates the leasing database".to_owned(),
+                };
+                let why = format!("cannot finish the upgrade: node {} {cause}", node.name);
+                return RpcResponse::Failed { code: Code::WrongState.into(), why };
+            }
         }
 
         match self

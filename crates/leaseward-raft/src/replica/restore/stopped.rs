@@ -18,7 +18,7 @@ use crate::database::offline::{self, Image, Verdict};
 use crate::net::connector::Connector;
 use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
-use crate::replica::log::attach::{CONVERTING, refused};
+use crate::replica::log::attach::{CONVERTING, refused, settle_exemption};
 use crate::replica::survivor::read_image;
 use crate::runtime::background;
 use crate::runtime::disk::sync_names;
@@ -97,6 +97,7 @@ impl StoppedNode {
     pub fn open(settings: Settings, database: Database, connector: Connector) -> Result<Self, StartError> {
         super::check_finished(&settings.data)?;
         let data = DataDir::open(&settings.data)?;
+        settle_exemption(&data, &database)?;
         Ok(Self { settings, connector, tables: Tables::new(database.clone(), BULK_WITHIN), database, data })
     }
 
