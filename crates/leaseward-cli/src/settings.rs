@@ -163,7 +163,7 @@ pub(crate) enum Profile {
 pub(crate) struct Machine {
     /// Run servers and hold config sets. Ignored on a witness.
     pub(crate) enabled: bool,
-    /// Labels for placement and config sets. `machine label` overrides them.
+    /// The first labels of this machine, for placement and config sets. Later, only `machine label` changes them.
     pub(crate) labels: BTreeMap<String, String>,
     /// Total weight of the servers that the machine can run. Default: unlimited.
     pub(crate) capacity: Option<u32>,
