@@ -27,7 +27,7 @@ const SECRET: &str = "hunter2-and-more";
 const CHECK: &str = "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/app.conf || { echo first line; echo the second says why; exit 3; }\"]";
 
 /// Tests the console's wording for cases that a small lab cannot show. Evaluates to true, or to the mismatches.
-const WORDING_TEST: &str = r#"Promise.all([import("/console/words.js"), import("/console/lines.js"), import("/console/quorum.js")]).then(([{ howFar, counts, hidden, quoted, balancer, since }, { lines, pairs }, { loss }]) => {
+const WORDING_TEST: &str = r#"Promise.all([import("/console/words.js"), import("/console/lines.js"), import("/console/quorum.js"), import("/console/pages/failover.js")]).then(async ([{ howFar, counts, hidden, quoted, balancer, since }, { lines, pairs }, { loss }, { pack, unpack }]) => {
   const is = (found, wanted) => JSON.stringify(found) === JSON.stringify(wanted) ? [] : [{ found, wanted }];
   const brief = (rows) => rows.map((row) => row && ({ same: " ", minus: "-", plus: "+" }[row.kind] + row.text));
   const far = (member) => howFar({ connected: true, applied: 2, ...member });
@@ -63,6 +63,7 @@ const WORDING_TEST: &str = r#"Promise.all([import("/console/words.js"), import("
     is([told({ applied: 0 }, "first"), told({ applied: 0 }, "never"), told({ connected: false }, "never")], ["drain", "ready", "?"]),
     is(since([said("m", "rejected"), said("b", "applied"), said("c", "rejected"), said("d", "rejected")], "rejected"), "c"),
     is(since([said("a", "applied")], "rejected"), null),
+    is(await unpack(await pack({ phases: [{ text: "sh: exit 1; output: hunter2" }] })), { phases: [{ text: "sh: exit 1" }] }),
     is(quoted("it's"), "'it'\\''s'"),
   ].flat();
   return wrong.length === 0 || JSON.stringify(wrong);

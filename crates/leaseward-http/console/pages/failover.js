@@ -100,7 +100,7 @@ export async function incidentPage([name, revision], chosen) {
  * @param {Api.Timeline} found
  * @returns {Promise<string>}
  */
-async function pack(found) {
+export async function pack(found) {
   const json = JSON.stringify(found, (_, value) => (typeof value === "string" ? value.split("; output: ")[0] : value));
   const stream = new Blob([json]).stream().pipeThrough(new CompressionStream("deflate"));
   const bytes = new Uint8Array(await new Response(stream).arrayBuffer());
@@ -112,7 +112,7 @@ async function pack(found) {
  * @param {string | null} text
  * @returns {Promise<Api.Timeline>}
  */
-async function unpack(text) {
+export async function unpack(text) {
   if (!text) throw new Error("the event history does not have this incident, and this is not its permanent link");
   try {
     const bytes = Uint8Array.from(atob(text.replaceAll("-", "+").replaceAll("_", "/")), (letter) => letter.charCodeAt(0));
