@@ -97,8 +97,8 @@ pub(crate) struct Program {
     pub(crate) directory: String,
     /// The user to run as. `None` is the agent's user.
     pub(crate) user: Option<String>,
-    /// Overrides `environment`, except for Leaseward's own variables.
-    pub(crate) env_file: Option<String>,
+    /// The server's `env_file` and `user`. The file overrides `environment`, except for Leaseward's own variables.
+    pub(crate) env_file: Option<(String, Option<String>)>,
     /// False for a built-in step, whose leftovers, such as a FUSE daemon, end with the teardown.
     pub(crate) reports_leftovers: bool,
     pub(crate) timeout: Duration,
@@ -325,8 +325,10 @@ impl Program {
         let make = move || {
             let account = Account::lookup(user.as_deref())
                 .map_err(|reason| std::io::Error::new(std::io::ErrorKind::NotFound, reason))?;
-            // `pre_start` may be what creates the file. The server's own start reports an unreadable one.
-            let mut from_file = env_file::read(env_file.as_deref()).unwrap_or_default();
+            let from_file = env_file.map(|(path, owner)| env_file::read_for_hook(&path, owner.as_deref(), &account));
+            let from_file =
+                from_file.and_then(|read| read.inspect_err(|why| _ = writeln!(&log, "leaseward: {why}")).ok());
+            let mut from_file = from_file.unwrap_or_default();
             from_file.retain(|name, _| !(name.starts_with("LEASEWARD_") && environment.contains_key(name)));
             let mut command = Command::from(clean_command(&argv, &account)?);
             command.envs(environment).envs(from_file).stdout(log.try_clone()?).stderr(log);

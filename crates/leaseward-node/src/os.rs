@@ -19,6 +19,7 @@ pub(crate) mod spawn;
 pub(crate) mod stall;
 pub(crate) mod storage_probe;
 pub mod watchdog;
+mod writable;
 
 /// Returns a random part for a temporary name. A process ID would repeat, and so find what a killed process left
 /// behind.

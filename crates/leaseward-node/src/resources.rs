@@ -358,7 +358,7 @@ impl ServerResources {
             timeout: Duration::from_millis(hook.timeout_ms),
             success_codes: hook.success_codes(),
             user: hook.user().map(str::to_owned),
-            env_file: self.spec.options().env_file.filter(|_| reads_file),
+            env_file: self.spec.options().env_file.filter(|_| reads_file).map(|path| (path, self.spec.user.clone())),
             reports_leftovers: true,
             ..self.builtin(step, argv, until)
         };

@@ -83,6 +83,12 @@ fn variables(user: &User) -> BTreeMap<String, String> {
 }
 
 impl Credentials {
+    /// Returns whether the user belongs to a group.
+    #[must_use]
+    pub fn is_in_group(&self, gid: u32) -> bool {
+        self.groups.contains(&Gid::from_raw(gid))
+    }
+
     /// Switches this process to the user. Does not allocate, so it can run between fork and exec.
     ///
     /// # Errors

@@ -38,6 +38,22 @@ async fn every_program_gets_the_users_login_and_the_env_file() {
 }
 
 #[tokio::test]
+async fn root_hook_gets_no_variable_that_the_servers_user_can_write() {
+    if !is_root() {
+        left_out!("changing to another user needs root");
+        return;
+    }
+    let site = site().await;
+    site.works("chmod 755 .; install -do daemon home; echo A=file >home/env");
+    write(&site, "record", "echo $A >home/$1");
+    let spec = "user = 'daemon'\nenv.A = 'spec'\nenv_file = '@/home/env'\ncommand = ['sleep', '600']\n\
+                hooks.pre_start.command = ['/bin/sh', 'record']";
+    apply(&site, "s", spec);
+    assert_eq!(site.works("cat home/pre_start; leaseward server exec s -- printenv A"), "spec\nfile");
+    site.works("leaseward server logs s | grep 'no variable of env_file, because user daemon can write .*/home;'");
+}
+
+#[tokio::test]
 async fn a_missing_env_file_or_hook_user_fails_the_start() {
     let site = site().await;
     for (name, key, cause) in [

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use leaseward_os::internal::find_user;
+use leaseward_os::internal::{Account, find_user};
 use leaseward_state::internal::{is_exclusive_disk, without_credentials};
 use leaseward_state::server::{CheckContext, FenceLevel, FloatingAddress, HookStep, Mount, Probe, Reload, ServerSpec};
 use nix::unistd::User;
@@ -16,7 +16,7 @@ use super::finding::{Finding, State, bad, ok};
 use super::host::{nftables, privileges};
 use super::program::{self, Lookup};
 use crate::address::inspect;
-use crate::os::env_file;
+use crate::os::env_file::{self, EnvFile};
 use crate::os::{fstab, mounts};
 use crate::resources::mount::{self, stray};
 use crate::shim::DEFAULT_PATH;
@@ -108,7 +108,18 @@ fn programs(spec: &ServerSpec, user: Option<&User>) -> Vec<Finding> {
     if let Some(path) = options.env_file.filter(|path| !lookup.is_on_mount(Path::new(path))) {
         // The hook may create the file.
         let state = if spec.hooks.contains_key(&HookStep::PreStart) { State::Warning } else { State::Failed };
-        findings.push(match env_file::read(Some(&path)) {
+        let steps = [HookStep::PreStart, HookStep::PostStart, HookStep::PreStop, HookStep::PostStop];
+        let has_other_user = |step| spec.hooks.get(step).is_some_and(|hook| hook.user() != spec.user.as_deref());
+        findings.push(match env_file::read(Some(&path), &Account::lookup(spec.user.as_deref()).unwrap_or_default()) {
+            Ok(EnvFile { writable: Some(writable), .. }) if steps.iter().any(has_other_user) => bad(
+                "env file",
+                State::Warning,
+                format!(
+                    "hooks of other users get no variable of it: the server's user can write {}",
+                    writable.display()
+                ),
+                "let only root write that, or run the hooks as the server's user",
+            ),
             Ok(_) => ok("env file", path),
             Err(reason) => bad("env file", state, reason, "create or correct the file on this machine"),
         });

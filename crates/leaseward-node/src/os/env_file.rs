@@ -1,33 +1,100 @@
 //! Reads files of `NAME=value` lines, as systemd's `EnvironmentFile=` does. Nothing is expanded or executed.
 //!
-//! Invariant: an error never quotes the file, which often holds secrets.
+//! Invariants:
+//! - An error never quotes the file, which often holds secrets.
+//! - The agent reads the file as root. That gives the server's user nothing: what that user may have written reaches no
+//!   program of another user, and a link that this user may have made opens no private file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{ErrorKind, Read};
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::str::Chars;
 
+use leaseward_os::internal::{Account, Credentials};
+
+use super::writable::first_writable;
 use crate::limits::ENV_FILE_BYTES_MAX;
 
+/// The content of an `env_file`.
+#[derive(Debug, Default)]
+pub(crate) struct EnvFile {
+    pub(crate) variables: BTreeMap<String, String>,
+    /// The file or directory through which the server's user can change the variables, if there is one.
+    pub(crate) writable: Option<PathBuf>,
+}
+
 /// Reads the file of a spec, if it names one. With a leading `-` on the path, a missing file is empty.
-pub(crate) fn read(setting: Option<&str>) -> Result<BTreeMap<String, String>, String> {
-    let Some(setting) = setting else { return Ok(BTreeMap::new()) };
+pub(crate) fn read(setting: Option<&str>, server: &Account) -> Result<EnvFile, String> {
+    let Some(setting) = setting else { return Ok(EnvFile::default()) };
     let path = setting.trim_prefix('-');
+    // The agent's own user has no privilege to gain.
+    let user = server.credentials.as_ref();
+    let writable = user.and_then(|user| first_writable(Path::new(path), user));
     let mut bytes = Vec::new();
-    match open(path).and_then(|file| file.take(ENV_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)) {
-        Err(error) if error.kind() == ErrorKind::NotFound && path != setting => Ok(BTreeMap::new()),
+    let file = open(path, writable.as_deref().zip(user));
+    match file.and_then(|file| file.take(ENV_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)) {
+        Err(error) if error.kind() == ErrorKind::NotFound && path != setting => Ok(EnvFile::default()),
         Err(error) => Err(error.to_string()),
         Ok(length) if length > ENV_FILE_BYTES_MAX => Err(format!("larger than {ENV_FILE_BYTES_MAX} bytes")),
-        Ok(_) => parse(&String::from_utf8_lossy(&bytes)),
+        Ok(_) => parse(&String::from_utf8_lossy(&bytes)).map(|variables| EnvFile { variables, writable }),
     }
     .map_err(|reason| format!("read env_file {path}: {reason}"))
 }
 
-/// Refuses a FIFO, with which the owner of the directory could block the caller.
-fn open(path: &str) -> std::io::Result<File> {
+/// Returns the variables for a hook that runs as `hook`.
+///
+/// # Errors
+/// Why the hook must do without them.
+pub(crate) fn read_for_hook(
+    setting: &str,
+    server_user: Option<&str>,
+    hook: &Account,
+) -> Result<BTreeMap<String, String>, String> {
+    let server = Account::lookup(server_user)?;
+    // `pre_start` may be what creates the file. The server's own start reports an unreadable one.
+    let file = read(Some(setting), &server).unwrap_or_default();
+    let uid = |account: &Account| account.credentials.as_ref().map(|user| user.uid);
+    match file.writable.filter(|_| uid(hook) != uid(&server)) {
+        Some(writable) => Err(format!(
+            "the hook gets no variable of env_file, because user {} can write {}; let only root write that, or run \
+             the hook as that user",
+            server_user.unwrap_or_default(),
+            writable.display()
+        )),
+        None => Ok(file.variables),
+    }
+}
+
+/// Refuses what the owner of the directory could put there: a FIFO that blocks the caller, or a link to a secret.
+fn open(path: &str, writable: Option<(&Path, &Credentials)>) -> io::Result<File> {
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
-    if file.metadata()?.file_type().is_fifo() { Err(std::io::Error::other("it is a FIFO")) } else { Ok(file) }
+    let metadata = file.metadata()?;
+    if metadata.file_type().is_fifo() {
+        return Err(io::Error::other("it is a FIFO"));
+    }
+    let Some((writable, user)) = writable.filter(|(_, user)| metadata.uid() != user.uid.as_raw()) else {
+        return Ok(file);
+    };
+
+    // The descriptor names what was opened, even if the link has changed since.
+    let target = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let allows = |it: &std::fs::Metadata, bit: u32| {
+        let shift = if it.uid() == user.uid.as_raw() { 6 } else { 3 * u32::from(user.is_in_group(it.gid())) };
+        it.mode() & (bit << shift) != 0
+    };
+    let is_readable =
+        allows(&metadata, 4) && target.ancestors().skip(1).all(|dir| dir.metadata().is_ok_and(|it| allows(&it, 1)));
+    if is_readable || target.starts_with(writable) {
+        return Ok(file);
+    }
+    Err(io::Error::other(format!(
+        "the server's user can write {}, and a link there leads to a file that this user cannot read; set env_file to \
+         the target of the link",
+        writable.display()
+    )))
 }
 
 pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
@@ -116,8 +183,42 @@ mod tests {
 
     #[test]
     fn only_an_optional_file_may_be_missing() {
-        assert_eq!(read(Some("-/no/such/file")), Ok(BTreeMap::new()));
-        assert!(read(Some("/no/such/file")).unwrap_err().contains("/no/such/file"));
-        assert!(read(Some("/dev/zero")).unwrap_err().contains("larger"));
+        let read = |path| read(Some(path), &Account::default()).map(|file| file.variables);
+        assert_eq!(read("-/no/such/file"), Ok(BTreeMap::new()));
+        assert!(read("/no/such/file").unwrap_err().contains("/no/such/file"));
+        assert!(read("/dev/zero").unwrap_err().contains("larger"));
+    }
+
+    #[test]
+    fn servers_user_gains_nothing_through_the_file() {
+        let Some(server) = Account::lookup(Some("daemon")).ok().filter(|it| it.credentials.is_some()) else {
+            leaseward_test_support::left_out!("files of another user need root");
+            return;
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let script = "umask 022; chmod 755 .; mkdir -p root home/sub; mkdir -m 1777 sticky
+            for file in root/env root/secret root/owned root/group root/other-group root/all home/env home/sub/env \
+                sticky/env sticky/owned; do echo A=1 >$file; done
+            chown daemon home root/owned sticky/owned; chgrp daemon root/group
+            chmod 664 root/*group; chmod 666 root/all; chmod 600 root/secret home/env
+            ln -s ../root/env root/link; ln -s ../home/env root/to-home; ln -s ../root/env home/public
+            ln -s ../root/secret home/secret; ln -s ../root home/dir";
+        let mut shell = std::process::Command::new("sh");
+        assert!(shell.args(["-ec", script]).current_dir(&dir).status().unwrap().success());
+        let path = |name: &str| dir.path().join(name).display().to_string();
+        let count = |name, hook| read_for_hook(&path(name), Some("daemon"), hook).map(|variables| variables.len());
+
+        let root = Account::default();
+        for name in ["root/env", "root/secret", "root/link", "root/other-group", "sticky/env"] {
+            assert_eq!(count(name, &root), Ok(1), "{name}");
+        }
+        let in_home = ["home/env", "home/sub/env", "home/public", "root/to-home"];
+        for name in ["root/owned", "root/group", "root/all", "sticky/owned"].into_iter().chain(in_home) {
+            assert!(count(name, &root).unwrap_err().contains("user daemon can write"), "{name}");
+            assert_eq!(count(name, &server), Ok(1), "{name}");
+        }
+        for name in ["home/secret", "home/dir/secret"] {
+            assert!(read(Some(&path(name)), &server).unwrap_err().contains("cannot read"), "{name}");
+        }
     }
 }

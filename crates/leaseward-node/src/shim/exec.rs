@@ -32,6 +32,8 @@ use crate::shim::protocol::{Order, StartFailure, Work};
 pub(super) struct Job {
     pub(super) argv: Vec<CString>,
     environment: BTreeMap<OsString, OsString>,
+    /// The variables of an `env_file` that the server's user can write, with the values that they have without it.
+    untrusted: Vec<(String, Option<String>)>,
     directory: Option<CString>,
     pub(super) user: Option<Credentials>,
     /// The program's standard output and error. `None` inherits the shim's.
@@ -55,13 +57,18 @@ impl Job {
             Work::Captured { spec, files_open } => (spec, &None, files_open),
         };
         let account = Account::lookup(spec.user.as_deref())?;
-        let variables = environment(order, spec, &account)?;
+        let file = env_file::read(spec.options().env_file.as_deref(), &account)?;
+        let mut trusted = merge(order, spec, &account, BTreeMap::new());
+        let untrusted = file.variables.keys().filter(|_| file.writable.is_some());
+        let untrusted = untrusted.map(|name| (name.clone(), trusted.remove(name))).collect();
+        let variables = merge(order, spec, &account, file.variables);
         let log = io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("redirect output: {e}"))?;
         let log = Rc::new(File::from(log));
         let cgroup_procs = cgroup.as_ref().map(|path| path.join("cgroup.procs").into_os_string().into_encoded_bytes());
         let job = Self {
             directory: Some(c_string(spec.directory.as_deref().unwrap_or("/"))?),
             user: account.credentials,
+            untrusted,
             output: Some([Rc::clone(&log), log]),
             own_session: true,
             cgroup_procs: cgroup_procs.map(c_string).transpose()?,
@@ -81,6 +88,20 @@ impl Job {
         let mut job = Self { argv, ..self.clone() };
         job.environment.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
         Ok(job)
+    }
+
+    /// Returns the same context for a user. Another one than the server's gets no variable that the latter can choose.
+    pub(super) fn for_user(&self, account: Account) -> Self {
+        let uid = |user: &Option<Credentials>| user.as_ref().map(|user| user.uid);
+        let mut job = Self { user: account.credentials, ..self.clone() };
+        if uid(&job.user) != uid(&self.user) {
+            for (name, trusted) in &self.untrusted {
+                job.environment.remove(OsStr::new(name));
+                job.environment.extend(trusted.as_ref().map(|value| (name.into(), value.into())));
+            }
+        }
+        job.environment.extend(account.variables.into_iter().map(|(name, value)| (name.into(), value.into())));
+        job
     }
 
     /// Sets a variable, unless it has a value.
@@ -207,13 +228,23 @@ pub(crate) fn environment(
     spec: &ServerSpec,
     account: &Account,
 ) -> Result<BTreeMap<String, String>, String> {
+    let file = env_file::read(spec.options().env_file.as_deref(), account)?;
+    Ok(merge(order, spec, account, file.variables))
+}
+
+fn merge(
+    order: &Order,
+    spec: &ServerSpec,
+    account: &Account,
+    from_file: BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
     let mut merged = account.variables.clone();
     merged.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
     merged.extend(spec.variables());
-    merged.extend(env_file::read(spec.options().env_file.as_deref())?);
+    merged.extend(from_file);
     // Last, so that a spec cannot claim another token.
     merged.extend(lease_variables(order).map(|(key, value)| (key.to_owned(), value)));
-    Ok(merged)
+    merged
 }
 
 /// Returns the variables that name the server's main process, if it has exactly one.

@@ -98,12 +98,9 @@ fn signal(init: &Reaper<'_>, name: &str) -> Result<(), String> {
 
 fn start(init: &Reaper<'_>, command: Exec, streams: &mut Streams) -> Result<Pid, String> {
     let account = command.user.as_deref().map(|name| Account::lookup(Some(name))).transpose()?;
-    let login = account.iter().flat_map(|account| account.variables.clone());
-    let variables = login.chain(command.variables).chain(main_variables(&current_main(init)));
-    let mut job = init.server.job.with_command(&command.argv, variables)?;
-    if let Some(account) = account {
-        job.user = account.credentials;
-    }
+    let other = account.map(|account| init.server.job.for_user(account));
+    let variables = command.variables.into_iter().chain(main_variables(&current_main(init)));
+    let mut job = other.as_ref().unwrap_or(init.server.job).with_command(&command.argv, variables)?;
     job.cgroup_procs.take_if(|_| command.is_check);
 
     let pipe = || pipe_with(PipeFlags::CLOEXEC).map_err(|e| format!("pipe: {e}"));
