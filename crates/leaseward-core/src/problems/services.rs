@@ -2,6 +2,7 @@
 
 use leaseward_failover::internal::describe_crash_delay;
 use leaseward_failover::plan::service::next_host;
+use leaseward_state::feature::SAFE_DEFAULTS;
 use leaseward_state::internal::notify::Problem;
 use leaseward_state::internal::{Position, ReplicaRecord, Replication};
 use leaseward_state::server::Wanted;
@@ -33,6 +34,7 @@ pub(super) fn find(state: &State) -> Vec<Problem> {
             .into_iter()
             .chain(replicas(state, name, service))
             .chain(alone(state, name, service))
+            .chain(default_change(state, name))
     };
     state.services().flat_map(service_problems).collect()
 }
@@ -113,6 +115,18 @@ fn alone(state: &State, name: &ServiceName, service: &Service) -> Option<Problem
         at.server
     );
     Some(Problem { is_expected: others.iter().any(is_joining), ..kinds::NO_FOLLOWER.of("service", name, text) })
+}
+
+/// Returns what the end of an upgrade changes for a service with replicas.
+fn default_change(state: &State, name: &ServiceName) -> Option<Problem> {
+    let added = state.service_extension(name).filter(|_| state.feature_level() < SAFE_DEFAULTS)?;
+    (added.position.is_some() && added.max_lag.is_none()).then(|| {
+        let text = format!(
+            "once the upgrade is finished, service {name} runs `position` in its primary every 5 s, and a failover \
+             waits for that primary if every replica is more than 5 to 10 s behind; to allow another loss, set `max_lag`"
+        );
+        kinds::DEFAULT_CHANGES.of("service", name, text)
+    })
 }
 
 /// Returns the stage of a service, and the reason for it.

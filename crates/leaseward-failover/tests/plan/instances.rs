@@ -97,6 +97,7 @@ impl Fixture {
             state.replication(&name)?.replicas.values().filter(|it| it.position.is_none()).find_map(|it| {
                 let result = match it.duty? {
                     Duty::Follow(_) => self.follows.then_some(DutyResult::Followed)?,
+                    Duty::Record(_) if !state.replication(&name)?.awaits_record() => return None,
                     _ => DutyResult::At(Position(0, 1)),
                 };
                 Some(ReplicaAction::Report(it.run.clone()?, it.duty?, result).on(&name))

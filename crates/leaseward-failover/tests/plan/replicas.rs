@@ -33,7 +33,10 @@ struct Fixture {
 
 impl Fixture {
     fn servers() -> Self {
-        let mut world = World::with_three_machines();
+        Self::servers_in(World::with_three_machines())
+    }
+
+    fn servers_in(mut world: World) -> Self {
         world.policy(|policy| policy.quarantine_losses = 0);
         for (name, machine_name) in ALL.into_iter().zip(["m1", "m2", "m3"]) {
             world.server(name, |spec| spec.candidates = machines(&[machine_name]));
@@ -216,8 +219,9 @@ fn dead_or_removed_replica_is_excused_only_up_to_the_primarys_later_position() {
         let mut fixture = Fixture::active(&ALL);
         fixture.define(candidates, Some(0));
         fixture.world.close("m3");
-        assert_eq!(fixture.replica("a").duty, None);
+        let early = fixture.result("a", DutyResult::At(Position(0, 40)));
         fixture.host_after(100);
+        assert!(!fixture.accepts(early), "a position that was read before the stop is no bound");
         fixture.report_position("a", 50);
         fixture.lose("m1");
         fixture.report_position("b", 49);

@@ -16,7 +16,7 @@ pub(crate) fn replicas(state: &State, name: &ServiceName) -> Vec<ServiceReplica>
     let render = |(server, it): (&ServerName, &ReplicaRecord)| {
         let (phase, status) = match (replica_failure(record, it), it.position) {
             _ if it.run.is_none() => (ReplicaPhase::Down, "not running".to_owned()),
-            // It only fails to report for `max_lag`.
+            // It only fails to report how far it has advanced.
             (Some(reason), _) if host == Some(server) && !record.awaits_record() => {
                 (ReplicaPhase::Primary, format!("the primary; {reason}"))
             }

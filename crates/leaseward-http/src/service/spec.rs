@@ -63,7 +63,8 @@ pub struct ServiceFile {
     /// The check that runs in each follower, and may print its lag. After a failure, `follow` runs again.
     #[serde(default, deserialize_with = "check_table", skip_serializing_if = "Option::is_none")]
     pub follow_check: Option<ServiceCheckFile>,
-    /// How far behind the primary's last reported offset a replica may be, and still be promoted. Default: no limit.
+    /// How far behind the primary's last reported offset a replica may be, and still be promoted. Default: 5 to
+    /// 10 s of writes.
     #[serde(default, deserialize_with = "optional_size", skip_serializing_if = "Option::is_none")]
     pub max_lag: Option<u64>,
     /// The number of healthy followers that a drain must leave. Default: `1` with three or more candidates, else `0`.

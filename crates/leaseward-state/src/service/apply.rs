@@ -13,7 +13,7 @@ use super::{Activation, Service, ServiceAction, ServiceChange, ServiceCommand, S
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::extension::resolve_extension;
-use crate::feature::SAFEGUARDS;
+use crate::feature::{SAFE_DEFAULTS, SAFEGUARDS};
 use crate::lease::apply::{check_token, end_grant, grant_lease, put_lease};
 use crate::lease::{GrantEnd, LeaseState, Waiter};
 use crate::limits::SERVICES_MAX;
@@ -353,6 +353,9 @@ fn follow_servers(state: &mut State, events: &mut Vec<Event>) {
         }
         rounds::follow_replicas(state, events);
         update_holds(state);
+    } else if events.iter().any(|event| matches!(event, Event::FeatureLevelRaised { level: SAFE_DEFAULTS.. })) {
+        // The primaries begin to report their positions.
+        rounds::follow_replicas(state, events);
     }
 }
 

@@ -6,8 +6,8 @@
 //! - A position counts only for the epoch and the instance in which it was read.
 //! - Unless an operator forces it, the winner reaches the floor, the lag limit and every reported position, and has not
 //!   diverged from the last primary.
-//! - A round does without a candidate only if the winner reaches that candidate's bound, or it is the last primary, or
-//!   `may_miss` allows it.
+//! - A round does without a candidate only if the winner reaches that candidate's bound, or `may_miss` allows it,
+//!   or it is the last primary and a replica has all but its last seconds of writes (or is within `max_lag`).
 
 pub(crate) mod command;
 pub(crate) mod poll;
@@ -19,7 +19,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
-use crate::feature::{REPLICAS, WATCHED_REPLICAS};
+use crate::feature::{REPLICAS, SAFE_DEFAULTS, WATCHED_REPLICAS};
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;
 use crate::server::ServerSpec;
@@ -69,7 +69,7 @@ pub struct HostRun {
 pub enum Duty {
     /// Run `follow` until it succeeds.
     Follow(Revision),
-    /// Run `position` in the primary until it succeeds. With `max_lag`, go on and report each change.
+    /// Run `position` in the primary until it succeeds. If the order repeats, go on and report each change.
     Record(Revision),
     /// Run `position` repeatedly, and report each change.
     Compete(Revision),
@@ -169,10 +169,13 @@ document! {
         pub(crate) held_spec: Option<(ServerName, FencingToken, ServerSpec)> = since REPLICAS,
         /// Whether there has been no primary since a restore. Instances that the backup does not know may have data.
         pub is_restored: bool = since REPLICAS,
-        /// The last position that the primary reported, if the service has `max_lag`.
+        /// The last position that the primary reported.
         pub reached: Option<Position> = since WATCHED_REPLICAS,
         /// That position, less `max_lag`.
         pub lag_floor: Option<Position> = since WATCHED_REPLICAS,
+        /// The position that the primary reported before `reached`, unless the service has `max_lag`. A replica that
+        /// keeps up has had seconds to reach it, so one that has not is stale, whatever the unit of the offset.
+        pub reached_earlier: Option<Position> = since SAFE_DEFAULTS,
     }
 }
 
@@ -227,12 +230,13 @@ impl Replication {
     /// Returns the servers that have not reported, and may have writes beyond [`Self::needed`].
     pub fn missing(&self) -> impl Iterator<Item = (&ServerName, &ReplicaRecord)> {
         let needed = self.needed();
-        // Only a replica that ran until the end stands in for the primary.
+        // Only a replica that ran and kept up until the end stands in for the primary.
+        let recent = self.reached_earlier.filter(|_| !SafetyRule::LagLimit.is_disabled());
         let is_current = |replica: &ReplicaRecord| {
             replica.may_have_data
                 && !replica.is_stale
                 && !replica.is_diverged
-                && replica.position >= Some(self.lowest_allowed())
+                && replica.position >= Some(self.lowest_allowed()).max(recent)
         };
         let is_replaced = self.switchover.is_none() && self.replicas.values().any(is_current);
         let replaced = self.primary.as_ref().filter(|_| is_replaced).map(|primary| &primary.run.server);

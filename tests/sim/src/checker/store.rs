@@ -31,7 +31,7 @@ pub(super) struct Store {
     nodes: BTreeMap<usize, Node>,
     /// The host of each activation, from the end of `activate` to the start of `deactivate`.
     serving: BTreeMap<FencingToken, Option<usize>>,
-    /// The service's `max_lag`.
+    /// The service's `max_lag`, or the writes that the default allows a promotion to lose.
     max_lag: Option<u64>,
     /// The last write of a primary.
     newest: Position,

@@ -94,6 +94,7 @@ pub const ALL: &[Scenario] = &[
     super::replicas::REPLICA_STOPPED,
     super::replicas::PROMOTED_BY_HAND,
     super::replicas::REPLICAS_LAG,
+    super::replicas::REPLICAS_STALE,
     super::replicas::PLANNED_MOVES,
     super::replicas::ROLLING_UPDATE,
     super::replicas::DISPLACEMENT,

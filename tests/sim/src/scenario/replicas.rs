@@ -52,6 +52,8 @@ pub(super) const PROMOTED_BY_HAND: Scenario = Scenario {
 pub(super) const REPLICAS_LAG: Scenario =
     Scenario { name: "replicas-lag", setup: store, script: replicas_lag, detects: &[Capability(LagLimit)] };
 
+pub(super) const REPLICAS_STALE: Scenario = Scenario { name: "replicas-stale", script: replicas_stale, ..REPLICAS_LAG };
+
 pub(super) const PLANNED_MOVES: Scenario = Scenario {
     name: "planned-moves",
     setup: store,
@@ -186,23 +188,36 @@ fn promoted_by_hand(harness: &mut Harness) {
     roles(harness);
 }
 
-/// Both replicas fall far behind, and the primary loses power. The round must wait for it.
+/// The replicas fall behind by more than `max_lag`.
 fn replicas_lag(harness: &mut Harness) {
     const MAX_LAG: u64 = 50;
-    let [primary, first, other] = roles(harness);
+    let roles = roles(harness);
     harness.operate(define_limited_service(0, 0, Some(MAX_LAG)));
-    until_recorded(harness, "the primary reports its position", |round| round.reached.is_some());
+    until_recorded(harness, "the primary reports its position", |round| round.lag_floor.is_some());
     harness.checker.limit_lag(MAX_LAG);
+    reboot_primary_after_lag(harness, roles, 5 * SECOND);
+    harness.operate(define_limited_service(0, 0, None));
+}
+
+/// The replicas of a service without `max_lag` receive nothing for longer than two reports of the primary.
+fn replicas_stale(harness: &mut Harness) {
+    const WRITES_IN_TWO_REPORTS: u64 = 1_000;
+    let roles = roles(harness);
+    harness.checker.limit_lag(WRITES_IN_TWO_REPORTS);
+    reboot_primary_after_lag(harness, roles, 14 * SECOND);
+}
+
+/// Both replicas fall behind, and the primary loses power. The round must wait for it.
+fn reboot_primary_after_lag(harness: &mut Harness, [primary, first, other]: [usize; 3], duration: At) {
     lag(harness, first, true);
     lag(harness, other, true);
-    harness.run_for(5 * SECOND);
+    harness.run_for(duration);
 
     harness.crash(primary, true);
     until_recorded(harness, "a round opens", |round| round.is_open);
     harness.run_for(DECISION);
     harness.boot(primary);
     until_primary(harness, primary);
-    harness.operate(define_limited_service(0, 0, None));
 }
 
 /// The service moves while its address is slow to stop. Then its host is stopped, and drained, while both replicas lag.

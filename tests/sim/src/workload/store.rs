@@ -29,7 +29,7 @@ pub(crate) fn define_service(release: u64, hooks: u64) -> Command {
     define_limited_service(release, hooks, None)
 }
 
-/// As [`define_service`], with a lag limit. Its primary reports without end, so the store never settles.
+/// As [`define_service`], with a lag limit. Its primary reports so often that the store never settles.
 pub(crate) fn define_limited_service(release: u64, hooks: u64, max_lag: Option<u64>) -> Command {
     let mut spec = services::spec(vec![name(STORE)]);
     spec.activate.push(release.to_string());

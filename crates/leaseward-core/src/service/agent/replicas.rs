@@ -88,11 +88,13 @@ async fn execute_order<H: ServiceHosts>(
     order: ReplicaOrder,
     cancel: CancellationToken,
 ) -> Option<()> {
-    let mut progress = Progress { pause: PAUSE_MIN, misses: 0, has_succeeded: false, reported: None };
+    let mut progress =
+        Progress { pause: PAUSE_MIN, misses: 0, has_succeeded: false, reported: None, is_repeated: false };
     loop {
         let result = execute(&services, &order, &cancel).await.filter(|_| !cancel.is_cancelled())?;
         if progress.observe(&order, &result) {
             cancel.run_until_cancelled(report(&services, &order, result.clone())).await?;
+            progress.is_repeated = progress.reported.as_ref().is_some_and(|(last, _)| *last == result);
             progress.reported = Some((result, Instant::now()));
         }
         cancel.run_until_cancelled(sleep(progress.next_pause(&order)?)).await?;
@@ -106,6 +108,8 @@ struct Progress {
     misses: u32,
     has_succeeded: bool,
     reported: Option<(DutyResult, Instant)>,
+    /// Whether that report was the same as the one before.
+    is_repeated: bool,
 }
 
 impl Progress {
@@ -117,6 +121,8 @@ impl Progress {
 
         match (&self.reported, result) {
             _ if has_failed && order.repeat.is_some_and(|repeat| self.misses < repeat.misses) => false,
+            // A round holds the replicas to the report before the last, so a primary that falls idle reports once more.
+            _ if !has_failed && matches!(order.duty, Duty::Record(_)) && !self.is_repeated => true,
             // The leader repairs a follower that was paused only when its check fails again.
             (Some((last, _)), _) if last == result && !(has_failed && matches!(order.duty, Duty::Check(_))) => false,
             (Some((DutyResult::Failed(_), at)), DutyResult::Failed(_)) => at.elapsed() >= FAILURES_APART,

@@ -32,8 +32,14 @@ pub(super) fn choose_winner(
     let missing: Vec<_> = round.missing().map(|(server, _)| server.as_str()).collect();
     if !missing.is_empty() && !candidates.iter().any(|server| round.may_promote(server, may_miss)) {
         let best = round.replicas.values().filter_map(|replica| replica.position).max();
-        let lag = round.reached.filter(|_| best.is_some() && best < round.lag_floor);
-        let lag = lag.map_or_else(String::new, |reached| format!("; none is within `max_lag` of {reached}"));
+        let is_below = |limit: Option<_>| best.is_some() && best < limit;
+        let lag = match round.reached {
+            Some(reached) if is_below(round.lag_floor) => format!("; none is within `max_lag` of {reached}"),
+            Some(reached) if is_below(round.reached_earlier) => {
+                format!("; none kept up with the primary, which reached {reached}")
+            }
+            _ => String::new(),
+        };
         let (missing, reported) = (missing.join(" and "), round.describe_positions());
         return Err(format!("waiting for the position of {missing} ({reported}{lag})"));
     }

@@ -2,12 +2,15 @@
 
 use std::assert_matches;
 
+use leaseward_state::feature::SAFE_DEFAULTS;
 use leaseward_state::internal::{Duty, DutyResult, Position, ReplicaAction, ServiceExtension};
 use leaseward_state::policy::Pause;
 use leaseward_state::service::ServiceReport::HostExited;
 use leaseward_state::service::{ServiceAction, ServiceCheck};
+use leaseward_state::{Command, Term};
 
 use super::{ALL, Fixture, db, server};
+use crate::world::World;
 
 impl Fixture {
     fn change(&mut self, edit: impl FnOnce(&mut ServiceExtension)) {
@@ -107,6 +110,63 @@ fn adopted_data_wins_the_first_round_however_it_was_promoted() {
     assert_eq!(fixture.host_after(0), "b");
 }
 
+/// The primary reports 500 and then 1000, and is lost. The best replica is at `offset`.
+fn after_loss_with_replica_at(offset: u64) -> Fixture {
+    let mut fixture = Fixture::active(&ALL);
+    fixture.report_position("a", 500);
+    fixture.report_position("a", 1_000);
+    fixture.lose_primary();
+    fixture.report_position("b", offset);
+    fixture.report_position("c", 20);
+    fixture
+}
+
+#[test]
+fn only_a_replica_that_kept_up_replaces_a_lost_primary_by_default() {
+    assert_eq!(after_loss_with_replica_at(500).host_after(0), "b");
+
+    let mut fixture = after_loss_with_replica_at(499);
+    fixture.assert_blocked("none kept up with the primary, which reached 1000");
+    fixture.change(|added| added.max_lag = Some(501));
+    assert_eq!(fixture.host_after(0), "b");
+}
+
+#[test]
+fn stale_replica_wins_only_once_the_restarted_primary_has_reported_less() {
+    for (offset, winner) in [(1_000, "a"), (0, "b")] {
+        let mut fixture = Fixture::active(&["a", "b"]);
+        fixture.report_position("a", 1_000);
+        fixture.report_position("a", 1_000);
+        fixture.report(HostExited);
+        fixture.restart_in_place("a");
+        fixture.report_position("b", 999);
+        // It may load its data for a long time.
+        assert_eq!(fixture.host_after(3_600_000), "");
+        fixture.report_position("a", offset);
+        assert_eq!(fixture.host_after(60_000), winner);
+    }
+}
+
+#[test]
+fn stored_service_reports_its_position_once_the_upgrade_is_finished() {
+    let raise = |to| Command::RaiseFeatureLevel { to, term: Term(1) };
+    let mut world = World::default();
+    world.apply(raise(SAFE_DEFAULTS - 1));
+    for name in ["m1", "m2", "m3"] {
+        world.machine_with(name, |_| ());
+    }
+    let mut fixture = Fixture::servers_in(world);
+    fixture.define(&["a"], Some(0));
+    fixture.report_position("a", 0);
+    assert_eq!(fixture.host_after(0), "a");
+    fixture.activate(10);
+    let record = fixture.world.state.replication(&db()).expect("it has replicas");
+    assert_eq!((record.reached, record.reached_earlier, fixture.replica("a").duty), (None, None, None));
+
+    fixture.world.apply(raise(SAFE_DEFAULTS));
+    assert_matches!(fixture.replica("a").duty, Some(Duty::Record(_)));
+}
+
 #[test]
 fn lag_limit_holds_a_round_until_it_is_raised() {
     let mut fixture = Fixture::active(&ALL);
@@ -162,7 +222,7 @@ fn drain_of_a_follower_waits_only_below_min_followers() {
         let mut fixture = Fixture::active(candidates);
         fixture.change(|added| added.min_followers = min_followers);
         drained.iter().for_each(|machine| fixture.world.drain(machine, "work"));
-        let plan = fixture.world.plan(leaseward_state::Term(1));
+        let plan = fixture.world.plan(Term(1));
         let held = plan.waiting.iter().filter(|(_, reason)| reason.contains("min_followers"));
         held.map(|(name, _)| name.to_string()).collect::<Vec<_>>().join(" ")
     };

@@ -101,7 +101,7 @@ fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResu
         }
         (Duty::Follow(_), DutyResult::Followed) => replica.has_followed = true,
         (Duty::Record(_), &(DutyResult::At(position) | DutyResult::Diverged(position))) => {
-            record.reached = Some(position);
+            record.reached_earlier = record.reached.replace(position);
             if !record.is_recorded {
                 (record.floor, record.is_recorded) = (position, true);
             }
@@ -174,7 +174,8 @@ pub(super) fn redefine(state: &mut State, name: &ServiceName, new: &ServiceExten
 
     // Positions from different commands may not be comparable. The new epoch voids the reports in flight.
     if old.position.as_ref().map(|hook| &hook.command) != new.position.as_ref().map(|hook| &hook.command) {
-        (record.is_recorded, record.reached, record.epoch) = (false, None, state.revision());
+        (record.is_recorded, record.epoch) = (false, state.revision());
+        (record.reached, record.reached_earlier) = (None, None);
         for replica in record.replicas.values_mut() {
             replica.reset_position();
             (replica.bound, replica.won_with) = (None, None);

@@ -120,7 +120,7 @@ impl Tracker<'_> {
             replica.won_with = None;
         }
 
-        record.reached = None;
+        (record.reached, record.reached_earlier) = (None, None);
         record.primary = Some(Primary { run: run.clone(), token: activation.token, since: self.state.revision() });
         (record.is_recorded, record.is_restored, record.epoch) = (false, false, self.state.revision());
     }
@@ -204,8 +204,10 @@ impl Tracker<'_> {
     /// Applies the current `max_lag`, so that an operator can raise it while a round waits. Drops what a removed key
     /// left.
     fn limits(&self, record: &mut Replication) {
+        record.reached.take_if(|_| self.added.sampling(self.state).is_none());
+        let is_default = record.reached.is_some() && self.added.max_lag.is_none();
+        record.reached_earlier = record.reached_earlier.or(record.reached).filter(|_| is_default);
         let limit = record.reached.zip(self.added.max_lag);
-        record.reached = limit.map(|(reached, _)| reached);
         record.lag_floor = limit.map(|(Position(history, offset), lag)| Position(history, offset.saturating_sub(lag)));
 
         for replica in record.replicas.values_mut().filter(|_| self.added.follow_check.is_none()) {
@@ -215,7 +217,8 @@ impl Tracker<'_> {
 
     fn duties(&self, record: &mut Replication) {
         let activated = self.activated().filter(|(_, run)| record.is_running(run));
-        let must_record = self.added.position.is_some() && (record.awaits_record() || self.added.max_lag.is_some());
+        let must_record =
+            self.added.position.is_some() && record.awaits_record() || self.added.sampling(self.state).is_some();
         let recorder = activated.filter(|(at, _)| must_record && at.ending.is_none()).map(|(at, _)| &at.server);
         // A replica that has only just started must still connect to the old primary, or it could not catch up.
         let is_feeding = record.is_open && record.leaving().is_some_and(|from| record.is_running(from));

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Duty, HostRun, Primary};
 use crate::audit::Principal;
+use crate::feature::SAFE_DEFAULTS;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::poll::{Poll, Respond, Topic};
-use crate::service::spec::{ReplicaHook, ServiceCheck};
+use crate::service::spec::{ReplicaHook, ServiceCheck, ServiceExtension};
 use crate::state::State;
 use crate::token::Revision;
 
@@ -61,8 +62,19 @@ pub struct Repeat {
     pub misses: u32,
 }
 
-/// How often a primary reports its position for `max_lag`. The limit does not cover what it wrote since.
-const SAMPLING: Repeat = Repeat { interval_ms: 2_000, misses: 1 };
+impl ServiceExtension {
+    /// Returns how often the primary reports its position, if it does so all the time.
+    pub(crate) fn sampling(&self, state: &State) -> Option<Repeat> {
+        let interval_ms = match self.max_lag {
+            // The limit does not cover what the primary wrote since its last report.
+            Some(_) => 2_000,
+            // A replica may be between one and two intervals behind, and still replace the primary.
+            None if self.position.is_some() && state.feature_level() >= SAFE_DEFAULTS => 5_000,
+            None => return None,
+        };
+        Some(Repeat { interval_ms, misses: 1 })
+    }
+}
 
 impl ReplicaPoll {
     fn revision(&self, state: &State) -> Revision {
@@ -131,7 +143,7 @@ fn order(state: &State, name: &ServiceName, run: &HostRun, duty: Duty) -> Option
             let ServiceCheck { command, interval_ms, timeout_ms, misses } = added.follow_check.clone()?;
             (ReplicaHook { command, timeout_ms }, Some(primary()?), Some(Repeat { interval_ms, misses }))
         }
-        Duty::Record(_) => (added.position.clone()?, None, added.max_lag.map(|_| SAMPLING)),
+        Duty::Record(_) => (added.position.clone()?, None, added.sampling(state)),
         Duty::Compete(_) => (added.position.clone()?, None, None),
     };
     let environment = state.service(name)?.spec.environment.clone();
