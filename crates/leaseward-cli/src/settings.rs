@@ -346,9 +346,6 @@ impl Settings {
         } else if settings.timing.profile == Profile::Wan && !has("timing", "lease_ttl") {
             settings.timing.lease_ttl.0 = WAN_LEASE_TTL;
         }
-        if table.get("backup").and_then(toml::Value::as_table).is_some_and(|keys| !keys.is_empty()) {
-            settings.backup.enabled.get_or_insert(true);
-        }
         // Specs and certificates name the machine, so a new host name must not rename it.
         if !has("node", "name")
             && let Some(name) = leaseward::internal::saved_machine_name(&settings.agent_dir())

@@ -34,7 +34,7 @@ pub use crate::machine::reset::{Reset, ResetStep};
 pub use crate::named_polls::NamedPoll;
 pub use crate::plain_errors::{plain_tls_error, plain_type_error};
 pub use crate::policy::history::{HistoryLimits, KeyHistory, SetKeyHistory};
-pub use crate::policy::query::{has_default_backups, history_limits, key_history};
+pub use crate::policy::query::{history_limits, key_history};
 pub use crate::poll::{Poll, Respond, Topic};
 pub use crate::rules::SafetyRule;
 pub use crate::server::delegation::{delegate, escape_warning, unit_delegate};

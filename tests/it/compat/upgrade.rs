@@ -84,10 +84,9 @@ async fn from_6acb461_no_server_restarts() {
     assert_eq!(status["health"], "ok", "{status}");
     assert_eq!(lab.works(&["policy", "get", "-o", "field=.voters_min"]).trim(), "3");
 
-    assert!(status["warnings"].to_string().contains("no scheduled backups"), "{status}");
-
     lab.set_binary(binary());
-    assert_eq!(lab.works(&["backup", "ls", "-o", "name"]).trim(), "");
+    let backups: Value = lab.works(&["backup", "ls", "-o", "json"]).parse().expect("JSON");
+    assert!(!backups["nodes"][0]["every"].is_null(), "an upgraded node has a schedule: {backups}");
     crate::tls::migration::migrate(&lab, lease).await;
     lab.works(&["server", "move", "web", "--to", "m2"]);
 }

@@ -56,10 +56,7 @@ pub(crate) async fn list(session: &Session) -> Result<(), Diagnostic> {
         let name = &node.name;
         match (node.up, &node.every, &node.failure) {
             (false, ..) => note!("{name} does not respond, so its backups are not listed"),
-            (_, None, _) => note!(
-                "{name} takes no scheduled backups; turn them on with `backup.enabled`, or in a program with \
-                 `Builder::backups`"
-            ),
+            (_, None, _) => note!("scheduled backups are turned off on {name}"),
             (_, _, Some(reason)) => note!("warning: the last backup of {name} failed: {reason}"),
             _ if list.items.iter().all(|backup| backup.node != *name) => {
                 note!("{name} has no backup yet; it takes one within a minute of its start, if there is a leader");

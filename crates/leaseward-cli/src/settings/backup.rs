@@ -17,9 +17,8 @@ use crate::sealed_ca::CaLock;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Backup {
-    /// Take scheduled backups. Default: yes, but in a cluster created before feature level 28 only if this section has
-    /// a key.
-    pub(crate) enabled: Option<bool>,
+    /// Take scheduled backups. Default: `true`.
+    pub(crate) enabled: bool,
     /// Time between two backups. Default: `12h`.
     pub(crate) every: DurationSetting,
     /// Keep only this many of the newest backups, from 1 to 100. Default: five, and up to three older ones that reach
@@ -45,7 +44,7 @@ pub(crate) struct Backup {
 impl Default for Backup {
     fn default() -> Self {
         Self {
-            enabled: None,
+            enabled: true,
             every: DurationSetting(BackupSchedule::EVERY_DEFAULT),
             keep: None,
             dir: None,
@@ -138,9 +137,9 @@ mod tests {
     }
 
     #[test]
-    fn any_key_turns_backups_on_in_an_older_cluster() {
-        let enabled = |keys| parse(keys).unwrap().backup.enabled;
-        assert_eq!([enabled(""), enabled("keep = 5"), enabled("enabled = false")], [None, Some(true), Some(false)]);
+    fn backups_are_taken_unless_they_are_turned_off() {
+        let enabled = |keys| parse(keys).unwrap().backup_schedule().is_enabled;
+        assert_eq!([enabled(""), enabled("enabled = false")], [true, false]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ use crate::voter::backup::schedule::BackupSchedule;
 #[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Backups {
+    is_off: bool,
     dir: Option<PathBuf>,
     every: Option<Duration>,
     keep: Option<usize>,
@@ -25,6 +26,12 @@ pub struct Backups {
 }
 
 impl Backups {
+    /// Sets whether the node takes backups. Default: yes.
+    pub fn enabled(mut self, is_enabled: bool) -> Self {
+        self.is_off = !is_enabled;
+        self
+    }
+
     /// Sets their directory, which must exist. Nodes can share one. Default: `backups` in the data directory, where
     /// they are lost with the node's volume.
     pub fn dir(mut self, dir: impl Into<PathBuf>) -> Self {
@@ -68,7 +75,7 @@ impl Backups {
         }
 
         Ok(BackupSchedule {
-            is_enabled: Some(true),
+            is_enabled: !self.is_off,
             every,
             creates_dir: self.dir.is_none(),
             dir: self.dir.map_or_else(|| node.data.join("backups"), |dir| std::path::absolute(&dir).unwrap_or(dir)),

@@ -49,7 +49,7 @@ pub struct Builder {
     creates_ca: bool,
     join_token: Option<Secret>,
     database: Option<Database>,
-    backups: Option<Backups>,
+    backups: Backups,
 }
 
 /// How the machine of a node reaches the other nodes.
@@ -146,11 +146,11 @@ impl Builder {
         self
     }
 
-    /// Takes backups on a schedule. Default: none. A backup that fails or is late is a problem in `leaseward status`.
-    /// [`Builder::restore`] uses the files.
+    /// Sets when and where the node takes backups. Default: every 12 h, in its data directory. A backup that fails or
+    /// is late is a problem in `leaseward status`. [`Builder::restore`] uses the files.
     #[must_use]
     pub fn backups(mut self, backups: Backups) -> Self {
-        self.backups = Some(backups);
+        self.backups = backups;
         self
     }
 
@@ -282,7 +282,7 @@ impl Builder {
             let settings =
                 self.settings(name.clone().map_or_else(|| self.generated_name(&data, listen), Ok)?, &data, listen);
             let wait = self.start_wait();
-            let backups = self.backups.map(|backups| backups.schedule(&settings)).transpose()?;
+            let backups = self.backups.schedule(&settings)?;
 
             let connector = match (options.connector.clone(), options.tls.clone()) {
                 (Some(connector), _) => connector,

@@ -15,18 +15,11 @@ const LIST_BACKUPS: &str = "leaseward backup ls";
 const LATE_MS_MIN: u64 = 120_000;
 
 pub(super) fn find(survey: &Survey, now_ms: u64) -> Vec<Problem> {
-    let (mut problems, mut is_undecided, mut is_on) = (Vec::new(), false, false);
+    let mut problems = Vec::new();
     for node in survey.nodes.iter().filter(|node| node.response.is_up) {
         let Some(report) = &node.response.health.backups else { continue };
         let node_now_ms = now_ms.saturating_add_signed(node.response.ahead_ms.unwrap_or(0));
         problems.extend(report_problems(&node.info.name, report, node_now_ms));
-        is_undecided |= report.is_undecided;
-        is_on |= report.every_ms.is_some();
-    }
-    if is_undecided && !is_on {
-        let text = "this cluster takes no scheduled backups; set `backup.enabled` to true on each voter and restart \
-                    its agent, or to false to hide this hint";
-        problems.push(kinds::BACKUPS_OFF.of_cluster("backups", text, LIST_BACKUPS));
     }
     problems
 }

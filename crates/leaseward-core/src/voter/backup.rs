@@ -10,8 +10,8 @@
 //! - A truncated or corrupt backup is never restored.
 //! - A restored cluster is a new generation of the old one.
 //!
-//! Backups exclude the servers' own data, the keys of encrypted sets and machine settings. The daemon takes them on a
-//! schedule, and so does an embedded node with [`crate::Builder::backups`].
+//! Backups exclude the servers' own data, the keys of encrypted sets and machine settings. The daemon and embedded
+//! nodes take them on a schedule.
 
 mod backup_dir;
 pub(crate) mod check;

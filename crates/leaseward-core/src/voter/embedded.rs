@@ -58,7 +58,7 @@ pub(crate) struct Launch {
     /// Whether to create a CA first.
     pub(crate) creates_ca: bool,
     pub(crate) wait: StartWait,
-    pub(crate) backups: Option<BackupSchedule>,
+    pub(crate) backups: BackupSchedule,
     /// Saves the peers' IP addresses for as long as the node runs.
     pub(crate) saved_addresses: BoxedFuture<'static, ()>,
 }
@@ -301,7 +301,7 @@ impl Shared {
         self.voter.get_or_init(|| Arc::downgrade(&voter));
         self.listening.cancel();
 
-        let _backups = backups.map(|schedule| AbortOnDropHandle::new(spawn(schedule.run(voter.content().clone()))));
+        let _backups = AbortOnDropHandle::new(spawn(backups.run(voter.content().clone())));
         let take_part = async {
             replica.ready().await;
             tokio::join!(follow_membership(replica, &client), wait.run(replica, &self.started, &self.settled));

@@ -10,8 +10,6 @@ use crate::{Revision, UnixMillis};
 pub struct BackupReport {
     /// The time between two backups. `None` if the node takes none.
     pub every_ms: Option<u64>,
-    /// Whether it takes none only because its cluster is older than scheduled backups.
-    pub is_undecided: bool,
     /// When the node started.
     pub since: UnixMillis,
     /// The directory of the files.

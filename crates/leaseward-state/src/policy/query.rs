@@ -11,12 +11,6 @@ pub fn key_history(state: &State) -> KeyHistory {
     state.policy.key_history.get(&()).map(|set| KeyHistory::clone(set)).unwrap_or_default()
 }
 
-/// Returns whether the cluster was created with scheduled backups. An upgrade must not add unexpected files.
-#[must_use]
-pub fn has_default_backups(state: &State) -> bool {
-    matches!(state.policy.initial_level.get(&()), Some(ENDURANCE..))
-}
-
 /// Returns the limits in force. An upgraded cluster keeps the larger defaults with which it was created.
 #[must_use]
 pub fn history_limits(state: &State) -> HistoryLimits {

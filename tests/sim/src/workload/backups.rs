@@ -20,7 +20,7 @@ const KEEP: usize = 2;
 
 pub(crate) fn start(host: &Host, replica: &Replica) {
     let schedule = BackupSchedule {
-        is_enabled: None,
+        is_enabled: true,
         every: Duration::from_secs(2),
         dir: host.data().join("backups"),
         creates_dir: true,

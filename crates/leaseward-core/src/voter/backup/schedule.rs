@@ -17,7 +17,7 @@ use leaseward_raft::Replica;
 use leaseward_raft::internal::hosting_of;
 use leaseward_raft::runtime::background::detached;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::internal::{BackupFile, BackupReport, has_default_backups, join_hook_output};
+use leaseward_state::internal::{BackupFile, BackupReport, join_hook_output};
 use leaseward_state::tls::Authority;
 use leaseward_state::{Revision, State, UnixMillis};
 use tokio::time::{Instant, sleep, timeout};
@@ -46,8 +46,8 @@ pub type SealCa = Arc<dyn Fn(&Authority) -> Result<Vec<u8>, String> + Send + Syn
 /// When and where a node takes backups.
 #[derive(Clone)]
 pub struct BackupSchedule {
-    /// Whether to take backups. `None` means yes, unless the cluster is older than scheduled backups.
-    pub is_enabled: Option<bool>,
+    /// Whether to take backups.
+    pub is_enabled: bool,
     /// The time between two backups.
     pub every: Duration,
     /// The absolute path of their directory.
@@ -88,23 +88,21 @@ impl BackupSchedule {
 
     /// As [`BackupSchedule::run`], with another source of backups.
     pub async fn run_with(self, replica: Replica, stream: impl Fn(Arc<State>) -> Backup + Send + Sync) {
-        // A node that joins knows nothing yet about its cluster's age.
+        // A node that joins has no state to back up yet.
         replica.published().wait_for(|published| published.state.revision() > Revision(0)).await.ok();
         let (stem, dir) = (format!("{}-{}-", replica.cluster_name(), replica.status().name), self.dir.clone());
         let Self { creates_dir, keep, max_bytes, free_bytes_min, .. } = self;
         let backup_dir =
             BackupDir { dir, stem, creates_dir, keep, max_bytes, free_bytes_min, hosting: hosting_of(&replica) };
-        let is_on = self.is_enabled.unwrap_or_else(|| has_default_backups(&replica.published().borrow().state));
 
         let report = BackupReport {
-            every_ms: is_on.then_some(self.every.as_millis() as u64),
-            is_undecided: !is_on && self.is_enabled.is_none(),
+            every_ms: self.is_enabled.then_some(self.every.as_millis() as u64),
             since: UnixMillis(wall_millis()),
             dir: self.dir.display().to_string(),
             ..BackupReport::default()
         };
         replica.set_backups(report.clone());
-        if is_on {
+        if self.is_enabled {
             Scheduler { schedule: self, replica, backup_dir, report }.run(&stream).await;
         }
     }
