@@ -140,12 +140,17 @@ async fn plant(site: &mut Site) -> Vec<String> {
     words.filter(|word| word.starts_with(SECRET)).map(str::to_owned).collect()
 }
 
+fn ids(site: &Site, kind: &str) -> Vec<String> {
+    let list: Value = site.works(&format!("leaseward api GET /v1/{kind}")).parse().expect("JSON");
+    list["items"].as_array().expect("items").iter().map(|item| item["id"].to_string().replace('"', "")).collect()
+}
+
 /// Returns the path of every GET route, for every object that it could name.
 fn routes(site: &Site) -> Vec<String> {
     let document: Value = site.works("leaseward api GET /v1/openapi.json").parse().expect("JSON");
     let names = SPECS.iter().map(|(path, _)| path.split_once('/').expect("a folder").1);
     let names = names.chain(["n1", "each.n1", "bad", "slow", "open", "server%2Fup", "timer%2Fjob"]).collect();
-    let ids = site.works("leaseward api GET /v1/sessions -o field=.id; leaseward api GET /v1/operations -o field=.id");
+    let ids = [ids(site, "sessions"), ids(site, "operations")].concat();
     let values: [(&str, Vec<&str>); _] = [
         ("{name}", names),
         ("{kind}", "server service timer machine lease node receiver config".split(' ').collect()),
@@ -153,7 +158,7 @@ fn routes(site: &Site) -> Vec<String> {
         ("{machine}", vec!["n1"]),
         ("{n}", vec!["1"]),
         ("{path}", vec!["key"]),
-        ("{id}", ids.lines().collect()),
+        ("{id}", ids.iter().map(String::as_str).collect()),
     ];
     let paths = document["paths"].as_object().expect("paths").iter().filter(|(_, it)| it.get("get").is_some());
     let mut routes: Vec<_> = paths.map(|(path, _)| path.replace("{*", "{")).collect();
@@ -205,7 +210,7 @@ fn assert_lacks(reader: &str, texts: &[(String, String)], marks: &[&str]) {
 }
 
 /// Returns the responses of the peer port to the requests that return specs, or versions of sets.
-async fn peer_responses(peer: &str, sessions: &str) -> Vec<(String, String)> {
+async fn peer_responses(peer: &str, sessions: &[String]) -> Vec<(String, String)> {
     let cluster = Cluster::connect(peer).await.expect("it connects");
     let machine = || "n1".parse().expect("a name");
     let mut requests = vec![
@@ -217,7 +222,7 @@ async fn peer_responses(peer: &str, sessions: &str) -> Vec<(String, String)> {
         RpcRequest::Timers(TimerQuery::Get("job".parse().expect("a name"))),
         RpcRequest::Set { set: "open".parse().expect("a name"), known: None },
     ];
-    for session in sessions.lines().map(|id| SessionId(id.parse().expect("an ID"))) {
+    for session in sessions.iter().map(|id| SessionId(id.parse().expect("an ID"))) {
         requests.push(RpcRequest::Timers(TimerQuery::Orders(session, Revision(0))));
         requests.push(RpcRequest::Poll(TimerPoll(session, Revision(0)).into()));
     }
@@ -256,7 +261,7 @@ async fn planted_secrets_reach_no_low_role_and_no_other_user() {
 
     let marks = [SECRET, SET_SECRET];
     assert_lacks("another user", &on_the_machine(&site), &marks);
-    let sessions = site.works("leaseward api GET /v1/sessions -o field=.id");
+    let sessions = ids(&site, "sessions");
     as_other_user(async || {
         assert_lacks("another user", &responses(&api, &routes, None).await, &marks);
         assert_lacks("another user", &peer_responses(&peer, &sessions).await, &marks);
