@@ -95,9 +95,9 @@ async fn machine_that_lacks_the_program_is_skipped() {
     scenario.lab.kill_machine(0);
     scenario.next_instance(old.token).await;
     assert_eq!(scenario.machine().await, 2, "m2 reported that it could not");
-    let events = scenario.lab.cli(&["events", "--for", &format!("server/{NAME}")]);
-    let events = String::from_utf8_lossy(&events.stdout).into_owned();
-    assert!(events.contains("m2 cannot take over") && events.contains("no disk here"), "{events}");
+    let events = scenario.lab.works(&["events", "--for", &format!("server/{NAME}")]);
+    assert!(events.contains("m2 cannot take over") && !events.contains("no disk here"), "{events}");
+    assert!(scenario.lab.works(&["server", "logs", NAME, "--machine", "m2"]).contains("no disk here"));
     assert_eq!(scenario.stamps.exclusive().len(), 2);
 }
 

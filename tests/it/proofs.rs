@@ -65,7 +65,7 @@ async fn missing_or_failing_fence_hook_is_a_problem_with_its_error() {
     until_problem(&lab, "fence_hook_failing", Some("the switch does not respond")).await;
     assert!(lab.works(&["explain", "server/db"]).contains("the switch does not respond"));
     let events: Value = lab.get("/v1/events?kinds=server").await.expect("events");
-    assert!(events.to_string().contains("the switch does not respond"), "{events}");
+    assert!(!events.to_string().contains("the switch does not respond"), "{events}");
     let server: Value = lab.get("/v1/servers/db").await.expect("it exists");
     assert_eq!(
         (&server["phase"], &server["spec"]["hooks"]["mount"]["success_codes"]),

@@ -107,8 +107,8 @@ async fn nginx_serves_the_newest_valid_config() {
     site.until(&format!("{get} | grep two")).await;
 
     site.write("sites/broken", "nonsense;");
-    site.works(&format!("! {publish} 2>&1"));
-    site.works("leaseward events | grep 'unknown directive'; leaseward wait config/sites=synced@4");
+    site.works(&format!("! {publish} >refused 2>&1"));
+    site.works("grep 'unknown directive' refused; leaseward wait config/sites=synced@4");
     for machine in MACHINES {
         assert_eq!(site.on(machine, "ls /etc/nginx/sites-enabled"), "default");
     }

@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::internal::notify::{Problem, recorded_problems};
-use leaseward_state::internal::public_reason;
+use leaseward_state::internal::without_stored_arguments;
 use leaseward_state::{SetName, State, UnixMillis};
 
 use crate::survey::Survey;
@@ -73,8 +73,7 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     problems.extend(readers::find(replica, state));
     problems.extend(advice::find(replica, state, survey.nodes.len(), now_ms));
 
-    // Monitoring passes problems on, so only `explain` shows the output of a hook.
-    problems.iter_mut().for_each(|problem| problem.text = public_reason(&problem.text));
+    problems.iter_mut().for_each(|problem| problem.text = without_stored_arguments(&problem.text));
 
     // Several nodes can report the same problem.
     let mut ids = BTreeSet::new();

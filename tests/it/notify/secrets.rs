@@ -18,7 +18,7 @@ async fn a_password_reaches_no_event_log_notification_or_export() {
     let mount = "type = 'tmpfs', device = '//ann:hunter2@nas/a', options = ['password=hunter2']";
     let failing = "['sh', '-c', 'echo denied for $0; exit 3', 'hunter2']";
     for (name, keys) in [
-        ("disk", format!("mounts = [{{ at = {:?}, {mount} }}]", site.path("at"))),
+        ("disk", format!("grace = '1m'\nmounts = [{{ at = {:?}, {mount} }}]", site.path("at"))),
         ("hook", format!("hooks.pre_start.command = {failing}")),
         ("check", format!("start_timeout = '1s'\ncheck = {{ type = 'command', command = {failing} }}")),
     ] {

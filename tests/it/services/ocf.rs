@@ -147,7 +147,9 @@ async fn a_resource_that_survives_a_reboot_stays_on_record_until_it_is_stopped()
 async fn a_start_that_fails_halfway_is_stopped_whatever_its_exit_code() {
     let site = scripted_agent().await;
     site.works("echo 'touch active; exit 6' >start; mv stop working-stop; echo 'exit 6' >stop");
-    apply_until(&site, "s", &format!("{ONE_TRY}\n{SCRIPTED}"), "OCF stop failed").await;
-    site.works("leaseward wait server/s=stuck; mv working-stop stop");
+    apply_until(&site, "s", &format!("{ONE_TRY}\n{SCRIPTED}"), "OCF stop").await;
+    site.works(
+        "leaseward wait server/s=stuck; leaseward explain server/s | grep 'OCF stop failed'; mv working-stop stop",
+    );
     site.until("test ! -e active").await;
 }

@@ -174,7 +174,7 @@ fn export_returns_the_folder_that_was_applied() {
         let hidden = Spec::parse(kind, &local(text)).unwrap().to_file_without_secrets(&name, None).unwrap();
         assert_eq!(read_private(&out.join(kind.path(&name))), hidden);
         let apply = match kind {
-            Kind::Set => format!("config policy {name}"),
+            Kind::Set => format!("config policy {name} --yes"),
             Kind::Server => "server apply --no-wait --force".to_owned(),
             _ => format!("{kind} apply").replace("receiver", "notify"),
         };

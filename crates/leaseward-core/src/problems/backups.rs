@@ -2,8 +2,8 @@
 //!
 //! The age is judged here, so a node whose backup directory hangs is still reported.
 
-use leaseward_state::internal::BackupReport;
 use leaseward_state::internal::notify::Problem;
+use leaseward_state::internal::{BackupReport, public_reason};
 
 use super::kinds;
 use super::text::duration_text;
@@ -46,7 +46,7 @@ fn report_problems(name: &str, report: &BackupReport, now_ms: u64) -> Vec<Proble
         ));
     }
     if let Some(reason) = &report.copy_failure {
-        let text = format!("node {name} cannot copy its backups with `backup.copy`: {reason}");
+        let text = format!("node {name} cannot copy its backups with `backup.copy`: {}", public_reason(reason));
         problems.push(kinds::BACKUP_NOT_COPIED.of("node", name, text));
     }
     problems.into_iter().map(|problem| problem.then(LIST_BACKUPS)).collect()

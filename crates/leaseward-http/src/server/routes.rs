@@ -441,10 +441,6 @@ async fn incidents(
 
 /// Hides the values that may be secrets from a restricted reader.
 fn redact(reader: &Reader, mut server: Server) -> Server {
-    if reader.is_restricted() {
-        // `machine check` would search the placeholder for commands.
-        server.spec.env.remove("PATH");
-    }
     reader.hide_spec(&mut server.spec);
     server
 }

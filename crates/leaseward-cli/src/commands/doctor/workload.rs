@@ -165,7 +165,9 @@ impl Workload {
 
         let effective = settings.cloned().unwrap_or_default();
         let (level, may_lead) = (node::fence_level(&effective), effective.node.role != Role::Member);
-        for (name, (spec, unit, source)) in self.servers {
+        for (name, (mut spec, unit, source)) in self.servers {
+            // A placeholder is no `PATH` in which to search for commands.
+            spec.environment.retain(|_, value| value != HIDDEN);
             let spec_candidates: Vec<_> = spec.candidates.iter().map(ToString::to_string).collect();
             let candidates = if spec_candidates.is_empty() { &self.candidates } else { &spec_candidates };
             let is_listed = candidates.contains(&effective.node.name);

@@ -72,7 +72,9 @@ fn placeholder_survives_edits_beside_it_but_not_in_it() {
         assert!(edited(old, new).unwrap_err().detail.starts_with(key));
     }
 
-    let mount = |options| format!("mounts = [{{ device = 'nas:/a', at = '/a', type = 'nfs', options = {options} }}]");
+    let mount = |options| {
+        format!("grace = '1m'\nmounts = [{{ device = 'nas:/a', at = '/a', type = 'nfs', options = {options} }}]")
+    };
     let twice = parse(Kind::Server, &mount("['x=1', 'x=2']"));
     assert!(parse(Kind::Server, &mount("['x=(hidden)']")).restored(Some(&twice)).is_err());
 }
