@@ -206,8 +206,8 @@ impl Agent {
         self.requests.handle()
     }
 
-    /// Runs the agent until `stop` is cancelled. Servers then keep running until their deadlines, so that the next
-    /// agent can adopt them.
+    /// Runs the agent until `stop` is cancelled. Servers and the jobs of timers then keep running until their
+    /// deadlines, so that the next agent can adopt them.
     ///
     /// # Cancel safety
     /// Not cancel safe: dropping the future leaves background tasks running. Cancel `stop` and await the future
@@ -228,14 +228,20 @@ impl Agent {
             let (member, wanted, mut synced) =
                 config::agent::start(&self.config, &self.client, &self.supervisor, own_blobs, &stop);
 
-            // A reload or a timer's command may outlast the session's TTL, so renewals continue while they end.
+            // A reload may outlast the session's TTL, so renewals continue while it ends. The tasks exit after it, because
+            // they extend their deadlines for the last time.
             let (stop_requested, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
+            let exiting = stop.child_token();
             let member_stopped = spawn({
-                let (stop_requested, stop, tasks) = (stop_requested.clone(), stop.clone(), self.tasks.clone());
+                let (exiting, stop, tasks) = (exiting.clone(), stop.clone(), self.tasks.clone());
                 async move {
                     stop_requested.cancelled().await;
                     tasks.close();
-                    let mut stopping = pin!(async { tokio::join!(member.stop(), tasks.wait()) });
+                    let mut stopping = pin!(async {
+                        member.stop().await;
+                        exiting.cancel();
+                        tasks.wait().await;
+                    });
                     let in_time = timeout(renewed, &mut stopping).await.is_ok();
                     stop.cancel();
                     if !in_time {
@@ -247,17 +253,19 @@ impl Agent {
             let requests = Arc::clone(&self.requests);
             let probes = requests.serve_probes(self.supervisor.clone(), &reports);
             tokio::select! {
-                () = self.serve(adopted, &reports, &wanted, &mut synced, &stop_requested, &stop) => {}
+                () = self.serve(adopted, &reports, &wanted, &mut synced, &exiting, &stop) => {}
                 never = probes => match never {},
             }
 
-            // The events end once the supervisor has stopped, and has told the watchdog's feeder what remains.
+            // The supervisor's lock keeps the next agent out while a task may still start a job.
             let Self { supervisor, mut events, tasks, .. } = self;
+            tasks.wait().await;
+
+            // The events end once the supervisor has stopped, and has told the watchdog's feeder what remains.
             drop(supervisor);
             query_server.abort();
             while events.recv().await.is_some() {}
             member_stopped.await.ok();
-            tasks.wait().await;
             reporter.abort();
             drained.abort();
         });
@@ -272,14 +280,14 @@ impl Agent {
     }
 
     /// Serves one session after another, until `stop` is cancelled. After a hand-over it only waits for `stop`. The
-    /// tasks that must clean up begin to do so at `stop_requested`.
+    /// tasks that must clean up begin to do so at `exiting`.
     async fn serve(
         &mut self,
         mut adopted: Vec<Adopted>,
         reports: &mpsc::Sender<Command>,
         wanted: &watch::Sender<Wanted>,
         synced: &mut mpsc::Receiver<Report>,
-        stop_requested: &CancellationToken,
+        exiting: &CancellationToken,
         stop: &CancellationToken,
     ) {
         let mut set_reports = BTreeMap::new();
@@ -293,7 +301,7 @@ impl Agent {
         let (_, places) = watch::channel(Some(crate::config::agent::places(&self.config)));
 
         let inherited = self.file.load(&self.boot_id).map(|saved| saved.session());
-        let mut saved = self.saved_session(!adopted.is_empty());
+        let (mut saved, mut is_first) = (self.saved_session(!adopted.is_empty()), true);
         let (specs, session) = loop {
             let session = tokio::select! {
                 session = self.session(saved, &mut adopted, reports) => session,
@@ -314,8 +322,9 @@ impl Agent {
             while monitor.try_join_next().is_some() {}
             monitor.spawn(self.own_node.clone().log_outages(self.config.ttl, keeper.session_status()));
             let (config, client, supervisor) = (&self.config, &self.client, &self.supervisor);
-            let context = AgentContext { config, client, supervisor, keeper, fence: self.profile.fence };
-            let stop_tasks = stop_requested.child_token();
+            let (fence, is_first) = (self.profile.fence, std::mem::take(&mut is_first));
+            let context = AgentContext { config, client, supervisor, keeper, fence, is_first, exiting };
+            let stop_tasks = exiting.child_token();
             let _tasks = capabilities::start_agents(&context, &self.tasks, &stop_tasks);
             let profile_sent = CancellationToken::new();
             let session_loop = SessionLoop {

@@ -13,6 +13,7 @@ use leaseward_state::server::FenceLevel;
 use leaseward_state::{Code, Command, Reply, SessionId};
 use tokio::sync::watch;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 pub use self::settings::AgentConfig;
@@ -28,6 +29,10 @@ pub(crate) struct AgentContext<'a> {
     pub(crate) supervisor: &'a Supervisor,
     pub(crate) keeper: &'a Keeper,
     pub(crate) fence: FenceLevel,
+    /// Whether this is the agent's first session, which takes over what the previous agent has left.
+    pub(crate) is_first: bool,
+    /// Cancelled when the agent exits without a hand-over of its work, so that the next agent adopts it.
+    pub(crate) exiting: &'a CancellationToken,
 }
 
 /// Updates the labels, capacity and fence level of a session by repeating its `open` command. The command is sent only

@@ -1,7 +1,8 @@
 //! Cluster-wide timers. Start with [`Cluster::timer`](crate::Cluster::timer).
 //!
 //! The cluster stores each timer and assigns each of its runs to one worker. Runs of a timer never overlap. A run
-//! happens at least once: if its worker dies, another one repeats it with the same ID and a higher fencing token.
+//! starts at most once, unless its [`retries`](TimerRequest::retries) allow more. A retry has the same ID and a higher
+//! fencing token.
 
 // The path of a run. This is not a doc comment, because embedders read this module's docs.
 //
@@ -12,7 +13,7 @@
 // 3. `timer/worker.rs` long-polls a voter for its attempts. `timer/attempt.rs` decides how long each may run.
 //    `timer/stops.rs` delivers an operator's request to stop it.
 // 4. `timer/handlers.rs` calls a program's handler, or `timer/agent.rs` runs the command under
-//    `leaseward-node/src/guarded.rs`.
+//    `leaseward-node/src/job.rs`.
 // 5. `timer/worker.rs` reports the result, which enters the history in `leaseward-state/src/timer.rs`.
 
 #[cfg(feature = "server")]
@@ -130,13 +131,14 @@ impl TimerRequest {
         self
     }
 
-    /// Sets the further attempts after an error, a panic or a timeout. Default: 0.
+    /// Sets the further attempts of a run that has started and did not succeed: after an error, a panic, a timeout, or
+    /// the stop or death of its program. Default: 0, so a run never starts twice.
     pub fn retries(mut self, count: u32) -> Self {
         self.options.retries = Some(count);
         self
     }
 
-    /// Sets the wait before each retry. Default: 1 s.
+    /// Sets the wait before a retry after an error, a panic or a timeout. Default: 1 s.
     pub fn retry_delay(mut self, delay: Duration) -> Self {
         self.options.retry_delay = Some(delay);
         self
@@ -148,7 +150,7 @@ impl TimerRequest {
         self
     }
 
-    /// Sets the TTL of this worker's session: how long the cluster waits before it repeats a dead worker's run.
+    /// Sets the TTL of this worker's session: how long the cluster waits before a dead worker's attempt counts as lost.
     /// Default: [`TTL`].
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;

@@ -1,4 +1,4 @@
-//! A server's files in the run directory.
+//! A server's files in the run directory. A timer's job has some of the same, below [`JOBS_DIR`].
 //!
 //! Invariants:
 //! - Files are replaced atomically.
@@ -33,6 +33,9 @@ use crate::shim::protocol::Order;
 pub(crate) const RECORDS: [&str; 10] =
     ["live", "unfenced", "exit", "around", "hook", "prepare", "standby", "preference", "token", "address"];
 
+/// The part of the run directory for the jobs of timers. It has a directory for each worker session.
+pub const JOBS_DIR: &str = "timers";
+
 /// Written by a shim before the server runs; deleted after the exit is recorded.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct LiveRecord {
@@ -48,6 +51,9 @@ pub(crate) struct ExitRecord {
     pub(crate) init: ProcessId,
     pub(crate) at: BootInstant,
     pub(crate) exit: Exit,
+    /// Whether the main process was asked to stop before it exited. Shims of earlier releases omit it.
+    #[serde(default)]
+    pub(crate) was_stopped: bool,
 }
 
 /// Written by the shim or init when the exit status does not explain why a run ended.
@@ -98,6 +104,11 @@ impl Files {
             format!("{head}-{:016x}", fnv1a(server))
         };
         Self { dir: dir.to_owned(), stem }
+    }
+
+    /// Returns the files of one attempt of a timer.
+    pub(crate) fn of_job(dir: &Path, lease: &str, token: FencingToken) -> Self {
+        Self::new(dir, &format!("{}-{}", token.0, lease.replace('/', "%")))
     }
 
     /// Returns the name of the files without their suffixes.
@@ -154,6 +165,11 @@ impl Files {
 
     pub(crate) fn exit(&self) -> PathBuf {
         self.path("exit")
+    }
+
+    /// Holds the end of a job's output, once that is complete.
+    pub(crate) fn output(&self) -> PathBuf {
+        self.path("output")
     }
 
     pub(crate) fn token(&self) -> PathBuf {
@@ -276,7 +292,8 @@ pub(crate) fn log_path(dir: &Path, server: &ServerName) -> PathBuf {
 /// Returns the process IDs of the shims that `run_dir` records as running. For simulating the crash of a whole machine.
 #[must_use]
 pub fn live_shims(run_dir: &Path) -> Vec<u32> {
-    live_records(run_dir).iter().map(|live| live.shim.pid).collect()
+    let workers = fs::read_dir(run_dir.join(JOBS_DIR)).into_iter().flatten().flatten().map(|entry| entry.path());
+    workers.chain([run_dir.to_owned()]).flat_map(|dir| live_records(&dir)).map(|live| live.shim.pid).collect()
 }
 
 /// Returns the records of the shims that run.

@@ -5,31 +5,30 @@
 //!   [`Guarded::spawn_unfenced`] gives up this guarantee.
 //! - The command is asked to stop as soon as the caller disconnects.
 //! - The command inherits the caller's terminal, environment, working directory and inheritable descriptors.
-//!   With [`Guarded::spawn_captured`], it inherits none of them.
 //!
-//! There are no restarts, logs or adoption, because the command ends with its caller's connection.
+//! The last two do not hold for a timer's job, which outlives its agent: see `job.rs`.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::internal::spawn;
 use leaseward_state::name::{LeaseName, MachineName};
-use leaseward_state::server::{Certificate, Exit, ServerSpec};
+use leaseward_state::server::{Certificate, Exit};
 use leaseward_state::token::FencingToken;
 use tokio::sync::watch;
 
 use crate::Result;
 use crate::error::{Error, io_error};
 use crate::os::clock::{BootInstant, boot_id};
-use crate::os::file_limit;
 use crate::os::process::Pidfd;
 use crate::shim::launch::{self, CommandInputs, Program, Running};
 use crate::shim::link::Link;
-use crate::shim::protocol::{Order, Reply, Request, Status, Work};
+use crate::shim::protocol::{JobOrder, Order, Reply, Request, Status, Work};
 use crate::spawn_error::SpawnError;
 
 /// A command to run, with its deadline.
@@ -55,20 +54,7 @@ pub struct GuardOrder {
     pub real_time: bool,
 }
 
-/// The context of a command that shares nothing with its caller.
-#[derive(Debug)]
-pub struct Capture {
-    /// The user to run as. Default: the caller's.
-    pub user: Option<String>,
-    /// The working directory. Default: `/`.
-    pub directory: Option<String>,
-    /// Where its standard output and error go.
-    pub output: OwnedFd,
-    /// Whether to run at fence level F0, as [`Guarded::spawn_unfenced`] does.
-    pub unfenced: bool,
-}
-
-/// A running command. Dropping it asks the command to stop; its deadline ends it for certain.
+/// A running command. Dropping it asks the command to stop, unless that is a job; its deadline ends it for certain.
 #[derive(Debug)]
 pub struct Guarded {
     status: Status,
@@ -97,20 +83,12 @@ impl Guarded {
         Self::start(order, true, None, 0).await.map_err(|failure| failure.error)
     }
 
-    /// As [`Self::spawn`], with the clean environment of a server, no input, and both output streams sent to
-    /// [`Capture::output`]. The command and its variables must be UTF-8.
-    ///
-    /// # Errors
-    /// As [`Self::spawn`].
-    pub async fn spawn_captured(order: GuardOrder, capture: Capture) -> Result<Self> {
-        Self::start(order, capture.unfenced, Some(capture), 0).await.map_err(|failure| failure.error)
-    }
-
-    /// `stop_grace_ms` is the grace period of the processes that outlive the command.
+    /// `stop_grace_ms` is the grace period of the processes that outlive the command. With `job`, that work runs
+    /// instead of the order's command.
     pub(crate) async fn start(
         order: GuardOrder,
         unfenced: bool,
-        capture: Option<Capture>,
+        job: Option<(Work, JobOrder)>,
         stop_grace_ms: u64,
     ) -> Result<Self, SpawnError> {
         let server = order.lease.to_string();
@@ -135,23 +113,26 @@ impl Guarded {
             real_time: order.real_time,
             work: Work::Command,
             command_grace_ms: Some(stop_grace_ms),
+            job: None,
         };
 
-        let running = if let Some(Capture { user, directory, output, .. }) = capture {
-            let text = |text: &OsString| text.to_string_lossy().into_owned();
-            let environment = environment.iter().map(|(name, value)| (text(name), text(value))).collect();
-            let spec =
-                ServerSpec { environment, user, directory, stop_grace_ms, ..ServerSpec::new(command.iter().map(text)) };
-            let work = Work::Captured { spec: spec.into(), files_open: file_limit::before() };
-            launch::captured(&program, &Order { work, ..order }, output).await
+        let running = if let Some((work, job)) = job {
+            let no_log = File::options().write(true).open("/dev/null").map_err(io_error("open", "/dev/null"))?;
+            launch::captured(&program, &Order { work, job: Some(job), ..order }, no_log.into()).await
         } else {
             let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(io_error("duplicate", "/dev/stdin"))?;
             launch::command(&program, &order, &CommandInputs { command, environment, stdin }).await
         };
-        let Running { status, link, exit_rx, init, shim } = running.map_err(|failure| SpawnError {
+        let running = running.map_err(|failure| SpawnError {
             exec: failure.exec_errno.map(|errno| io::Error::from_raw_os_error(errno).kind()),
             error: Error::Launch { server, why: failure.why },
         })?;
+        Ok(Self::watch(running, unfenced))
+    }
+
+    /// Takes charge of a shim that was started or found.
+    pub(crate) fn watch(running: Running, unfenced: bool) -> Self {
+        let Running { status, link, exit_rx, init, shim } = running;
 
         // A background task waits for the proof of death, so that `wait` can be cancelled and repeated.
         let (ended_tx, ended) = watch::channel(None);
@@ -167,7 +148,7 @@ impl Guarded {
                 exit,
             }));
         });
-        Ok(Self { status, link, init, unfenced, ended })
+        Self { status, link, init, unfenced, ended }
     }
 
     /// Returns the process id of the command.

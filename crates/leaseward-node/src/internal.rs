@@ -12,9 +12,11 @@ use tokio::sync::watch;
 
 pub use crate::doctor::attack::unit::attack_units;
 pub use crate::doctor::unit::check as check_unit;
+pub use crate::files::JOBS_DIR;
 use crate::files::{self, CauseRecord, Files};
-use crate::guarded::{Capture, GuardOrder, Guarded};
+use crate::guarded::{GuardOrder, Guarded};
 pub use crate::hook::{kill_fence_leftovers, run_fence_until};
+pub use crate::job::{Job, JobExit};
 pub use crate::os::disk::disk_faults;
 pub use crate::piped::run_piped;
 pub use crate::resources::mount::stray::MountScanner;
@@ -53,20 +55,13 @@ pub fn ran_out_of_lease(supervisor: &Supervisor, server: &ServerName, exit: Exit
     exit == Exit::Unseen || files::read(&cause).is_ok_and(|record: CauseRecord| record.why == files::UNRENEWED)
 }
 
-/// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`], with a grace period as in [`spawn_job`].
+/// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`]. Processes that outlive the command get `stop_grace_ms` between
+/// SIGTERM and SIGKILL.
 ///
 /// # Errors
 /// The same errors, with the kernel's reason if it did not execute the command.
 pub async fn spawn_guarded(order: GuardOrder, unfenced: bool, stop_grace_ms: u64) -> Result<Guarded, SpawnError> {
     Guarded::start(order, unfenced, None, stop_grace_ms).await
-}
-
-/// As [`Guarded::spawn_captured`]. Processes that outlive the command get `stop_grace_ms` between SIGTERM and SIGKILL.
-///
-/// # Errors
-/// As [`Guarded::spawn`].
-pub async fn spawn_job(order: GuardOrder, capture: Capture, stop_grace_ms: u64) -> crate::Result<Guarded> {
-    Guarded::start(order, capture.unfenced, Some(capture), stop_grace_ms).await.map_err(|failure| failure.error)
 }
 
 /// Returns whether the command's main process is known to have exited. Its other processes may still run.

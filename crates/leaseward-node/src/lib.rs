@@ -37,6 +37,7 @@ pub mod guarded;
 pub mod hook;
 #[doc(hidden)]
 pub mod internal;
+mod job;
 mod legacy;
 pub mod limits;
 pub mod os;
@@ -49,7 +50,7 @@ mod unit;
 
 pub use error::Error;
 pub use files::live_shims;
-pub use guarded::{Capture, GuardOrder, Guarded};
+pub use guarded::{GuardOrder, Guarded};
 pub use hook::HookOutcome;
 pub use os::clock::{BootInstant, boot_id};
 pub use shim::context::{Exec, ExecFailure, ExecOutput};

@@ -222,7 +222,7 @@ pub const TIMER_INTERVAL_MS_MIN: u64 = 100;
 /// The longest duration in a timer spec, in milliseconds.
 pub const TIMER_DURATION_MS_MAX: u64 = 366 * 86_400_000;
 
-/// Lost or interrupted attempts after which a run is given up. It may be the run that kills its workers.
+/// Attempts that use no retry, after which a run is given up. It may be the run that no worker can start.
 pub const TIMER_LOSSES_MAX: u32 = 10;
 
 /// Missed runs that the misfire policy `run-all` catches up on.

@@ -14,8 +14,10 @@ pub enum SafetyRule {
     Resume,
     /// The lease of an attempt that its worker has not reported stays closed until the worker is fenced.
     TimerFence,
-    /// A lost attempt is repeated.
+    /// A lost attempt is repeated if its run has a retry left.
     TimerRetry,
+    /// A lost or interrupted attempt uses up a retry.
+    TimerRetryLimit,
     /// A pause or a new schedule records the overdue runs as skipped, and starts none of them.
     TimerChange,
     /// A claimed activation ends only after `deactivate`.

@@ -7,6 +7,7 @@
 //! - Every attempt holds the lease `timer/NAME`, so attempts never overlap.
 //! - Only the worker's report frees that lease at once. Any other end delays it until the worker is fenced.
 //! - One entry advances the schedule and creates the run, so a leader change neither loses nor repeats a run.
+//! - A run starts at most `1 + retries` times. Only its worker can prove that an attempt did not start.
 //! - The state compares numbers. Only the leader evaluates cron expressions and time zones.
 //!
 //! The main path through `timer/`:
@@ -14,7 +15,7 @@
 //! 2. `command.rs` carries the spec, the leader's steps and the workers' reports.
 //! 3. `apply.rs` stores the timer and registers its workers. `apply/changes.rs` ends a paused or replaced schedule.
 //! 4. `apply/runs.rs` advances the schedule, starts an attempt and records its result. `apply/stop.rs` ends a run
-//!    early.
+//!    early, and `apply/restore.rs` gives up the runs that lost commits may have started.
 //! 5. `query.rs` returns the eligible workers and the history.
 
 pub(crate) mod apply;
@@ -89,7 +90,7 @@ pub struct Run {
     pub spec: Arc<TimerSpec>,
     /// How that attempt ended, if the run waits for a retry.
     pub ended: Option<Outcome>,
-    /// Attempts that failed or timed out.
+    /// Attempts that started and did not succeed. Below feature level 31, only those that failed or timed out.
     pub failures: u32,
 }
 
@@ -118,6 +119,7 @@ pub enum Outcome {
     /// The worker stopped it at its timeout.
     TimedOut,
     /// The worker stopped it, at an operator's request, or because it was stopping or could not renew the lease.
+    /// Without a duration, the worker gave it back before it started.
     Interrupted,
     /// Its lease ended without a report that it had stopped. It may have completed.
     Lost,
@@ -136,7 +138,7 @@ impl Outcome {
         }
     }
 
-    /// Returns whether it counts against the spec's `retries`.
+    /// Returns whether the job itself is to blame, so that a retry waits for the spec's `retry_delay`.
     #[must_use]
     pub fn is_failure(self) -> bool {
         matches!(self, Self::Failed | Self::TimedOut)
@@ -154,6 +156,21 @@ pub struct AttemptResult {
     pub duration_ms: Option<u64>,
     /// The end of a command's standard output and error, or a handler's error.
     pub output: String,
+}
+
+impl AttemptResult {
+    /// Returns the result of an attempt that its worker gives back without having started it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn not_started() -> Self {
+        Outcome::Interrupted.into()
+    }
+
+    /// Returns whether any of the attempt's code may have run. Workers of every release measure such an attempt.
+    #[must_use]
+    pub fn may_have_started(&self) -> bool {
+        self.outcome != Outcome::Interrupted || self.duration_ms.is_some()
+    }
 }
 
 impl From<Outcome> for AttemptResult {
@@ -201,8 +218,8 @@ pub struct Worker {
 /// Which runs a worker accepts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerKind {
-    /// Timers with a command. The worker has its own session, because the next agent resumes the machine's session
-    /// without the runs.
+    /// Timers with a command. The worker has its own session, so that an agent that cannot adopt the runs can still
+    /// resume the machine's session.
     Agent {
         /// The machine.
         machine: MachineName,

@@ -6,10 +6,11 @@ use std::time::Duration;
 use leaseward::Cluster;
 use leaseward::timer::{HistoryEntry, Occurrence, Outcome};
 use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::server::Exit;
 use leaseward_test_support::left_out;
 use leaseward_tests::chaos::missing;
 use leaseward_tests::hosts::{Hosts, Setup};
-use leaseward_tests::stamps::{Stamps, boot_ns};
+use leaseward_tests::stamps::Stamps;
 use leaseward_tests::{Lab, Plan, eventually, victim};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -48,7 +49,7 @@ async fn run_of_a_frozen_dead_or_stopped_worker_is_repeated_without_overlap() {
     define(
         &lab,
         "job",
-        &json!({ "cron": "0 0 29 2 *", "command": [victim(), "stamp", stamps.path(), "--ignore-term"] }),
+        &json!({ "cron": "0 0 29 2 *", "retries": 9, "command": [victim(), "stamp", stamps.path(), "--ignore-term"] }),
     );
     lab.works(&["timer", "run", "job", "--no-wait"]);
     let (mut last, mut ids) = (0, BTreeSet::new());
@@ -103,24 +104,44 @@ mod timed {
     use super::*;
 
     #[tokio::test]
-    async fn agent_restart_keeps_servers_while_a_command_is_slow_to_stop() {
-        // The command takes a whole TTL to stop.
-        let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }.short_ttl()).await;
-        let [server, job] = ["server", "job"].map(|name| Stamps::at(&lab.dir().join(name)));
-        let command = |stamps: &Stamps| json!([victim(), "stamp", stamps.path(), "--ignore-term"]);
-        let spec = lab.dir().join("pay.toml");
-        std::fs::write(&spec, format!("command = {}", command(&server))).expect("the spec is written");
-        lab.works(&["server", "apply", "-f", spec.to_str().expect("text")]);
-        define(&lab, "job", &json!({ "cron": "0 0 29 2 *", "command": command(&job) }));
-        lab.works(&["timer", "run", "job", "--no-wait"]);
-        lab.until_some("both execute", async |_| server.newest().and(job.newest())).await;
+    async fn attempts_survive_a_restart_and_a_crash_of_their_agent() {
+        let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
+        let dir = lab.dir().to_owned();
+        let script =
+            "echo start $0; echo $0 >>starts; until test -e $0.end; do sleep 0.02; done; echo end; : >$0.done; exit $1";
+        for (name, code) in [("long", "0"), ("short", "3")] {
+            let command = ["sh", "-c", script, name, code];
+            define(&lab, name, &json!({ "cron": "0 0 29 2 *", "cwd": dir, "command": command }));
+            lab.works(&["timer", "run", name, "--no-wait"]);
+        }
+        let starts = || std::fs::read_to_string(dir.join("starts")).unwrap_or_default().lines().count();
+        let end = async |name: &str| {
+            std::fs::write(dir.join(name).with_extension("end"), "").expect("written");
+            eventually("the job ends", async || dir.join(name).with_extension("done").exists()).await;
+        };
+        let result = async |lab: &Lab, name| match lab
+            .until_some("a result", async |lab| history(lab, name).await.pop())
+            .await
+        {
+            HistoryEntry::Attempt { result, .. } => (result.outcome, result.exit, result.output),
+            skipped => panic!("{skipped:?}"),
+        };
+        eventually("both execute", async || starts() == 2).await;
 
         lab.stop_agent(0).await;
-        let stopped = boot_ns();
+        end("short").await;
         lab.start_machine(0);
-        lab.until_some("the server executes", async |_| server.newest().filter(|instance| instance.last > stopped))
-            .await;
-        assert_eq!(server.instances().len(), 1, "the server was restarted");
+        assert_eq!(result(&lab, "short").await, (Outcome::Failed, Some(Exit::Code(3)), "start short\nend\n".into()));
+
+        // The job outlives every deadline that the earlier agents gave it.
+        lab.kill_agent(0);
+        lab.start_machine(0);
+        sleep(lab.ttl()).await;
+        end("long").await;
+        assert_eq!(result(&lab, "long").await, (Outcome::Succeeded, Some(Exit::Code(0)), "start long\nend\n".into()));
+        assert_eq!(starts(), 2);
+        let files = || std::fs::read_dir(dir.join("run/m1/timers")).expect("a directory").count();
+        eventually("only the current session has records", async || files() == 1).await;
     }
 
     #[tokio::test]

@@ -97,7 +97,7 @@ mod timed {
         let resource = Arc::new(Mutex::new(()));
         for node in 0..3 {
             let (sender, resource) = (sender.clone(), Arc::clone(&resource));
-            tokio::spawn(cluster.node(node).timer("job").cron(RARELY).ttl(TTL_LONG).run(move |run| {
+            tokio::spawn(cluster.node(node).timer("job").cron(RARELY).retries(9).ttl(TTL_LONG).run(move |run| {
                 let guard = Arc::clone(&resource).try_lock_owned();
                 sender.send((node, run, guard.is_ok())).ok();
                 async move {

@@ -87,6 +87,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("resume", Mutant::Capability(SafetyRule::Resume)),
     ("timer-fence", Mutant::Capability(SafetyRule::TimerFence)),
     ("timer-retry", Mutant::Capability(SafetyRule::TimerRetry)),
+    ("timer-retry-limit", Mutant::Capability(SafetyRule::TimerRetryLimit)),
     ("timer-change", Mutant::Capability(SafetyRule::TimerChange)),
     ("service-deactivate", Mutant::Capability(SafetyRule::ServiceDeactivate)),
     ("service-fence", Mutant::Capability(SafetyRule::ServiceFence)),

@@ -38,7 +38,7 @@ impl Ticker {
         let (stamps, completed) = (Stamps::at(&hosts.dir().join("stamps-tick")), hosts.dir().join("ticks"));
         let script = "$0 stamp $1 --ignore-term --for 250 && echo $LEASEWARD_RUN_ID >>$2";
         let command = json!(["sh", "-c", script, victim(), stamps.path(), completed]);
-        let spec = json!({ "every": "1s", "misfire": "run-all", "retries": 10, "command": command });
+        let spec = json!({ "every": "1s", "misfire": "run-all", "retries": TIMER_LOSSES_MAX, "command": command });
         hosts.must(&["api", "PUT", &format!("/v1/timers/{NAME}"), &spec.to_string()]);
         let (publish, excused) = watch::channel(BTreeSet::new());
         tokio::spawn(follow_history(Observer::open(hosts), publish));

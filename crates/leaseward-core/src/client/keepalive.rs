@@ -179,6 +179,12 @@ impl Keeper {
         *self.ttl.borrow()
     }
 
+    /// Subscribes to the TTL that the keeper relies on. It only grows.
+    #[cfg(feature = "server")]
+    pub(crate) fn ttls(&self) -> watch::Receiver<Duration> {
+        self.ttl.subscribe()
+    }
+
     /// Relies on a longer TTL from the next renewal on. The cluster must have committed it.
     pub(crate) fn raise_ttl(&self, ttl: Duration) {
         self.ttl.send_modify(|known| *known = ttl.max(*known));

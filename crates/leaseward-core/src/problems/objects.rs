@@ -2,10 +2,11 @@
 
 use leaseward_raft::Replica;
 use leaseward_state::config::SyncState;
+use leaseward_state::feature::SAFE_DEFAULTS;
 use leaseward_state::internal::notify::{Problem, Receiver, ReceiverName, Urgency};
 use leaseward_state::internal::{HostConflict, host_conflicts};
 use leaseward_state::state::ConfigSet;
-use leaseward_state::timer::Timer;
+use leaseward_state::timer::{HistoryEntry, Outcome, Timer};
 use leaseward_state::{SetName, State, TimerName};
 
 use super::kinds;
@@ -143,7 +144,7 @@ fn rejection_by_programs(state: &State, name: &SetName, set: &ConfigSet) -> Opti
     Some(format!("config {name} v{version} was rejected by program {program}{others}: {reason}"))
 }
 
-pub(super) fn others(state: &State, now_ms: u64) -> Vec<Problem> {
+pub(crate) fn others(state: &State, now_ms: u64) -> Vec<Problem> {
     let mut problems = Vec::new();
     if let Some(pause) = &state.policy().maintenance {
         let until = pause.until.map_or_else(String::new, |until| format!(" until {}", time(until)));
@@ -157,17 +158,53 @@ pub(super) fn others(state: &State, now_ms: u64) -> Vec<Problem> {
 
     for (name, timer) in state.timers().filter(|(_, timer)| !timer.paused) {
         if timer.failing {
-            problems.push(kinds::TIMER_FAILED.of("timer", name, format!("timer {name} failed in its last run")));
+            problems.push(kinds::TIMER_FAILED.of("timer", name, timer_failure(state, name)));
         }
         if overdue_ms(state, name, timer, now_ms) > OVERDUE_MS {
             problems.push(kinds::TIMER_OVERDUE.of("timer", name, format!("timer {name} is overdue")));
         }
     }
 
+    for (name, timer) in state.timers().filter(|_| state.feature_level() < SAFE_DEFAULTS) {
+        let text = format!(
+            "once the upgrade is finished, a lost or interrupted attempt of timer {name} uses up one of its {} \
+             `retries`, and the run is given up when none is left; if the job is safe to repeat, set `retries` to \
+             cover the loss of a worker",
+            timer.spec.retries
+        );
+        problems.push(kinds::DEFAULT_CHANGES.of("timer", name, text));
+    }
+
     problems.extend(keys(state));
     problems.extend(key_leases(state));
     problems.extend(state.receivers().filter_map(|(name, receiver)| receiver_problem(state, name, receiver)));
     problems
+}
+
+/// Says why a timer is failing.
+fn timer_failure(state: &State, name: &TimerName) -> String {
+    let last = state.timer_history(name).rev().find_map(|entry| match entry {
+        HistoryEntry::Attempt { attempt, result, retried: false } if !state.is_attempt_stopped(name, attempt.token) => {
+            Some((attempt, result))
+        }
+        _ => None,
+    });
+    let failed = format!("timer {name} failed in its last run");
+    match last {
+        Some((_, result)) if result.outcome.is_failure() => failed,
+        Some((_, result)) if !result.may_have_started() => format!("{failed}: no worker could start it"),
+        Some((attempt, result)) if result.outcome != Outcome::Succeeded => format!(
+            "{failed}: the attempt on {} was {}, and no retry is left; check how much of the work was done",
+            attempt.worker,
+            result.outcome.as_str()
+        ),
+        // Only a restore leaves a failing timer without an attempt that failed.
+        _ if state.generation().0 > 0 => format!(
+            "timer {name} has no `retries`, so a restore skipped the runs that may have started after the backup; \
+             check whether they ran"
+        ),
+        _ => failed,
+    }
 }
 
 fn keys(state: &State) -> Option<Problem> {

@@ -1,43 +1,63 @@
-//! Runs the commands of timers, each under a shim with the deadline of the worker's session.
+//! The timer worker of an agent. Each command runs under a shim with the deadline of the worker's session.
 //!
-//! An agent opens that session only once a timer's command may run on its machine.
+//! An agent opens that session only once a timer's command may run on its machine. When the agent exits, its commands
+//! go on. The next agent resumes the session until they have ended, and opens another one for new runs.
 
-use std::io::{self, Read};
+mod command;
+mod sessions;
+
+use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::internal::{has_exited, spawn_job};
-use leaseward_node::{BootInstant, Capture, GuardOrder, Guarded};
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft::runtime::BoxedFuture;
-use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
-use leaseward_state::server::{Exit, FenceLevel};
-use leaseward_state::timer::{AttemptResult, Outcome, TimerCommand};
+use leaseward_state::server::FenceLevel;
+use leaseward_state::timer::{AttemptReport, TimerCommand};
 use leaseward_state::{Command, MachineName, SessionId};
-use tokio::io::AsyncReadExt;
-use tokio::net::unix::pipe::{Receiver, pipe};
-use tokio::time::{Instant, sleep};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use self::sessions::Sessions;
+use crate::agent::session::resume;
 use crate::client::Client;
+use crate::client::keepalive::KeeperOptions;
 use crate::client::negotiate::Negotiator;
 use crate::machine::{AgentConfig, AgentContext};
-use crate::timer::attempt::{Assignment, STOP_TIMEOUT};
-use crate::timer::run_id;
+use crate::timer::attempt::{Assignment, Ending};
 use crate::timer::worker::{self, Executor, POLL_TIMEOUT};
 
 /// The pause after a failed poll, and while the cluster runs an earlier release.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Runs until `stop` is cancelled and the commands have ended.
+/// How long the worker waits for the machine's session to get a longer TTL from the settings.
+const TTL_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Runs until `stop` is cancelled, and the commands have ended or are left to the next agent.
 pub(crate) fn run(session: &AgentContext<'_>, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
-    let (client, parent) = (session.client.clone(), session.keeper.session());
-    let commands = Commands { config: session.config.clone().into(), fence: session.fence, parent };
+    let (client, is_first, mut ttls) = (session.client.clone(), session.is_first, session.keeper.ttls());
+    let sessions = Sessions::new(&session.config.run_dir, session.keeper.session(), session.keeper.ttl());
+    let (config, fence, exiting) = (session.config.clone().into(), session.fence, session.exiting.clone());
+    let mut commands = Commands { config, fence, sessions, exiting };
     async move {
+        let mut resumed = TaskSet::new();
+        let inherited = if is_first { stop.run_until_cancelled(commands.sessions.inherit()).await } else { None };
+        for (session, ttl) in inherited.into_iter().flatten() {
+            resumed.spawn(commands.clone().finish(client.another_at_same_node(), session, ttl, stop.clone()));
+        }
+
         stop.run_until_cancelled(until_needed(client.sharing(), &commands.config.machine)).await;
+        // The worker's session gets the TTL that the machine's session has at that moment, and keeps it.
+        let has_ttl = timeout(TTL_CHANGE_TIMEOUT, ttls.wait_for(|ttl| *ttl >= commands.config.ttl));
+        stop.run_until_cancelled(async { has_ttl.await.is_ok() }).await;
+        commands.sessions.ttl = *ttls.borrow();
+
         // A separate connection, because orders and results can be large.
-        worker::run(&client.another_at_same_node(), &commands, commands.config.ttl, &stop).await;
+        worker::run(&client.another_at_same_node(), &commands, commands.sessions.ttl, &stop).await;
+        resumed.join_all().await;
     }
 }
 
@@ -61,109 +81,47 @@ pub(crate) async fn until_needed(client: Client, machine: &MachineName) {
 struct Commands {
     config: Arc<AgentConfig>,
     fence: FenceLevel,
-    parent: SessionId,
+    sessions: Sessions,
+    exiting: CancellationToken,
 }
 
 impl Commands {
-    async fn start(&self, assignment: &Assignment) -> io::Result<(Guarded, Receiver)> {
-        let (timer, spec, attempt) = (&assignment.timer, &assignment.run.spec, &assignment.run.attempt);
-        let variables = [
-            ("LEASEWARD_TIMER".to_owned(), timer.to_string()),
-            ("LEASEWARD_RUN_ID".to_owned(), run_id(timer, attempt.occurrence)),
-            ("LEASEWARD_ATTEMPT".to_owned(), attempt.number.to_string()),
-        ];
-        let variables = spec.environment.clone().into_iter().chain(variables);
-        let order = GuardOrder {
-            shim_exe: self.config.shim_exe.clone(),
-            shim_arguments: self.config.shim_arguments.clone(),
-            command: spec.command.iter().map(Into::into).collect(),
-            environment: variables.map(|(name, value)| (name.into(), value.into())).collect(),
-            machine: Some(self.config.machine.clone()),
-            lease: timer.lease(),
-            token: attempt.token,
-            deadline: deadline(assignment),
-            real_time: self.config.real_time,
-        };
-
-        let (sender, receiver) = pipe()?;
-        let capture = Capture {
-            user: spec.user.clone(),
-            directory: spec.directory.clone(),
-            output: sender.into_blocking_fd()?,
-            unfenced: self.fence == FenceLevel::F0,
-        };
-        Ok((spawn_job(order, capture, spec.stop_grace_ms).await.map_err(io::Error::other)?, receiver))
+    /// Resumes the session of an earlier agent, and reports its attempts as they end.
+    async fn finish(self, client: Client, session: SessionId, ttl: Duration, stop: CancellationToken) {
+        match stop.run_until_cancelled(resume(&client, session, ttl, KeeperOptions::default())).await {
+            Some(Some(keeper)) => worker::serve(&client, &self, keeper, true, &stop).await,
+            Some(None) => self.closed(session),
+            None => {}
+        }
     }
 }
 
 impl Executor for Commands {
     fn opening(&self) -> Command {
-        TimerCommand::OpenWorker { machine: self.config.machine.clone(), parent: self.parent }.into()
+        TimerCommand::OpenWorker { machine: self.config.machine.clone(), parent: self.sessions.parent }.into()
     }
 
-    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, AttemptResult> {
-        let commands = self.clone();
-        Box::pin(async move {
-            let first_deadline = deadline(&assignment);
-            match commands.start(&assignment).await {
-                Ok((command, output)) => supervise(&assignment, &command, output).await,
-                // A stall, not the command, made the start fail.
-                Err(_) if first_deadline <= BootInstant::now() => Outcome::Lost.into(),
-                Err(error) => AttemptResult { output: error.to_string(), ..Outcome::Failed.into() },
-            }
-        })
+    /// Records even an idle session, so that the next agent can return the attempts that it got after a crash.
+    async fn offer(&self, _: &Client, session: SessionId) -> Infallible {
+        self.sessions.record(session).await.ok();
+        pending().await
     }
-}
 
-fn deadline(assignment: &Assignment) -> BootInstant {
-    BootInstant::after(|| assignment.remaining().unwrap_or_default())
-}
+    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, Ending> {
+        Box::pin(command::run(self.clone(), assignment))
+    }
 
-async fn supervise(assignment: &Assignment, command: &Guarded, mut pipe: Receiver) -> AttemptResult {
-    let (mut output, mut stopped) = (Vec::new(), None);
-    let capture = async {
-        let mut chunk = vec![0; 16 << 10];
-        while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
-            // Only the end of the output is kept. Reading goes on, so that a full pipe never blocks the command.
-            output.drain(..output.len().saturating_sub(TIMER_OUTPUT_BYTES_MAX));
-            output.extend_from_slice(&chunk[..length]);
+    async fn exiting(&self) {
+        self.exiting.cancelled().await;
+    }
+
+    fn reported(&self, session: SessionId, reports: &[AttemptReport]) {
+        for report in reports {
+            self.sessions.job(session, &report.timer, report.token).remove();
         }
-    };
+    }
 
-    let extend = async {
-        let mut status = assignment.status.clone();
-        while status.changed().await.is_ok() && assignment.remaining().is_some() {
-            command.extend(deadline(assignment)).await.ok();
-        }
-    };
-
-    let stop = async {
-        let reason = assignment.must_stop(Instant::now()).await;
-        // If only background processes remain, the command's own result stands.
-        stopped = (!has_exited(command).await).then_some(reason);
-        if command.stop(Duration::from_millis(assignment.run.spec.stop_grace_ms)).await.is_ok() {
-            assignment.stopping.cancelled().await;
-            sleep(STOP_TIMEOUT).await;
-        }
-        command.kill();
-    };
-
-    // The command's exit cancels the three futures above. Without a proof of that exit, the outcome is unknown.
-    let proof = tokio::select! {
-        biased;
-        proof = command.wait() => proof,
-        proof = async { tokio::join!(capture, extend, stop); command.wait().await } => proof,
-    };
-    let Ok(proof) = proof else { return Outcome::Lost.into() };
-
-    // Reads what is buffered, without waiting for the shim to close its end.
-    pipe.into_nonblocking_fd().and_then(|rest| std::fs::File::from(rest).take(1 << 20).read_to_end(&mut output)).ok();
-
-    // A command that was told to stop may exit with 0 without having done its work.
-    let outcome = stopped.unwrap_or(match proof.exit {
-        Exit::Code(0) => Outcome::Succeeded,
-        Exit::Unseen => Outcome::Interrupted,
-        Exit::Code(_) | Exit::Signal(_) => Outcome::Failed,
-    });
-    AttemptResult { exit: Some(proof.exit), output: String::from_utf8_lossy(&output).into_owned(), ..outcome.into() }
+    fn closed(&self, session: SessionId) {
+        self.sessions.remove(session);
+    }
 }

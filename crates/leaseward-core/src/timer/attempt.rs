@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use leaseward_state::TimerName;
 use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
-use leaseward_state::timer::{Outcome, Run};
+use leaseward_state::timer::{AttemptResult, Outcome, Run};
+use leaseward_state::{SessionId, TimerName};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::stops::StoppedAttempts;
@@ -24,12 +24,30 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Assignment {
     pub(crate) timer: TimerName,
     pub(crate) run: Run,
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only agents keep records"))]
+    pub(crate) session: SessionId,
+    /// Whether the session is an earlier agent's, which may have started the attempt. This worker never starts it.
+    pub(crate) is_inherited: bool,
     pub(crate) status: watch::Receiver<SessionStatus>,
     /// How long before the lease expires the attempt is told to stop.
     pub(crate) stop_budget: Duration,
     /// Cancelled when the worker stops.
     pub(crate) stopping: CancellationToken,
+    /// Cancelled after the last renewal of an agent that exits.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only agents leave attempts behind"))]
+    pub(crate) detach: CancellationToken,
     pub(crate) stops: watch::Receiver<StoppedAttempts>,
+}
+
+/// How a worker is done with an attempt.
+pub(crate) enum Ending {
+    /// It has stopped, and may have done some of its work.
+    Ended(AttemptResult),
+    /// None of its code ran, and none will, so it uses no retry. The text says why, if that was an error.
+    NotStarted(String),
+    /// It goes on, for the next agent to adopt.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only agents leave attempts behind"))]
+    Detached,
 }
 
 impl Assignment {
@@ -80,10 +98,10 @@ impl Assignment {
         Duration::from_millis(self.run.spec.timeout_ms)
     }
 
-    /// Waits until the attempt must be stopped, and returns why.
-    pub(crate) async fn must_stop(&self, started: Instant) -> Outcome {
+    /// Waits until the attempt must be stopped, and returns why. It has run for `elapsed` so far.
+    pub(crate) async fn must_stop(&self, elapsed: Duration) -> Outcome {
         tokio::select! {
-            () = sleep(self.timeout().saturating_sub(started.elapsed())) => Outcome::TimedOut,
+            () = sleep(self.timeout().saturating_sub(elapsed)) => Outcome::TimedOut,
             () = self.stopped() => Outcome::Interrupted,
             () = self.lost() => Outcome::Interrupted,
             () = self.stopping.cancelled() => Outcome::Interrupted,

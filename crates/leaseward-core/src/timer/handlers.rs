@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use leaseward_os::internal::spawn;
 use leaseward_raft_proto::runtime::BoxedFuture;
-use leaseward_state::timer::{AttemptResult, Outcome, TimerCommand};
+use leaseward_state::timer::TimerCommand;
 use leaseward_state::{Command, Refusal, SessionId, TimerName};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use super::attempt::Assignment;
+use super::attempt::{Assignment, Ending};
 use super::call::{Handler, call};
 use super::worker::{self, Executor};
 use crate::client::Client;
@@ -99,7 +99,7 @@ impl std::fmt::Debug for TimerHandle {
 
 impl TimerHandle {
     /// Unregisters the handler; the timer stays defined. An attempt in progress gets 2 s to finish, and is otherwise
-    /// dropped and retried by another worker. Cancel safe.
+    /// dropped. Another worker then repeats the run if the timer's `retries` allow it. Cancel safe.
     pub async fn stop(self) {
         let (attempts, worker) = (self.registration.attempts.clone(), Arc::clone(&self.worker));
         drop(self);
@@ -176,7 +176,7 @@ impl Executor for Handlers {
         std::future::pending().await
     }
 
-    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, AttemptResult> {
+    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, Ending> {
         // Until an offer lacks the timer, the leader would assign the retry to this worker again.
         let (mut offered, timer, time_limit) =
             (self.offered.subscribe(), assignment.timer.clone(), assignment.stop_budget);
@@ -188,7 +188,7 @@ impl Executor for Handlers {
         else {
             return Box::pin(async move {
                 withdrawn.await;
-                Outcome::Interrupted.into()
+                Ending::NotStarted(String::new())
             });
         };
 

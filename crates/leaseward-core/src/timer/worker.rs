@@ -3,6 +3,8 @@
 //! Invariants:
 //! - Each attempt starts at most once, because orders are requested by ascending revision.
 //! - An attempt is reported only after it has stopped, unless a program's handler blocks beyond its timeout.
+//! - Only an attempt that provably did not start is reported without a duration.
+//! - A resumed session starts no attempt. It only sees to those of the earlier agent, and then ends.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -13,14 +15,14 @@ use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::BoxedFuture;
 use leaseward_state::internal::TimerPoll;
-use leaseward_state::timer::{AttemptReport, AttemptResult, Outcome, Run, TimerCommand};
+use leaseward_state::timer::{AttemptReport, AttemptResult, Run, TimerCommand};
 use leaseward_state::{Command, Reply, Revision, SessionId, TimerName};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::attempt::{Assignment, STOP_TIMEOUT, tail};
+use super::attempt::{Assignment, Ending, STOP_TIMEOUT, tail};
 use super::stops::StopRequests;
 use crate::client::Client;
 use crate::client::clock::Moment;
@@ -48,25 +50,49 @@ pub(crate) trait Executor: Sync {
     /// Returns the command that opens the worker's session.
     fn opening(&self) -> Command;
 
-    /// Keeps the cluster informed of the timers that the session accepts.
+    /// Runs beside a session. A program keeps the cluster informed of the timers that it accepts.
     fn offer(&self, _client: &Client, _session: SessionId) -> impl Future<Output = Infallible> + Send {
         pending()
     }
 
-    /// Runs an attempt, and returns once it has stopped.
-    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, AttemptResult>;
+    /// Runs an attempt, and returns once the worker is done with it.
+    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, Ending>;
+
+    /// Waits until the attempts in progress are to be left to the next agent.
+    fn exiting(&self) -> impl Future<Output = ()> + Send {
+        pending()
+    }
+
+    /// Is told that the cluster has recorded the end of these attempts.
+    fn reported(&self, _session: SessionId, _reports: &[AttemptReport]) {}
+
+    /// Is told that a session has ended.
+    fn closed(&self, _session: SessionId) {}
 }
 
 /// Serves one session after another, until `stop` is cancelled.
 pub(crate) async fn run(client: &Client, executor: &impl Executor, ttl: Duration, stop: &CancellationToken) {
-    while let Some(keeper) = stop.run_until_cancelled(open(client, executor.opening(), ttl)).await {
-        let worker = Worker { client, keeper, stopping: stop.child_token(), stops: StopRequests::default() };
-        tokio::select! {
-            () = client.closed().cancelled_owned() => return,
-            () = worker.serve(executor) => {}
-            never = worker.stops.follow(client, worker.keeper.session()) => match never {},
-            never = executor.offer(client, worker.keeper.session()) => match never {},
-        }
+    while !client.closed().is_cancelled()
+        && let Some(keeper) = stop.run_until_cancelled(open(client, executor.opening(), ttl)).await
+    {
+        serve(client, executor, keeper, false, stop).await;
+    }
+}
+
+/// Serves one session, until it ends or `stop` is cancelled. `is_resumed` says that an earlier agent opened it.
+pub(crate) async fn serve(
+    client: &Client,
+    executor: &impl Executor,
+    keeper: Keeper,
+    is_resumed: bool,
+    stop: &CancellationToken,
+) {
+    let worker = Worker { client, keeper, is_resumed, stopping: stop.child_token(), stops: StopRequests::default() };
+    tokio::select! {
+        () = client.closed().cancelled_owned() => {}
+        () = worker.serve(executor) => {}
+        never = worker.stops.follow(client, worker.keeper.session()) => match never {},
+        never = executor.offer(client, worker.keeper.session()) => match never {},
     }
 }
 
@@ -101,6 +127,7 @@ pub(super) async fn deliver(client: &Client, command: Command) -> (Moment, Optio
 struct Worker<'a> {
     client: &'a Client,
     keeper: Keeper,
+    is_resumed: bool,
     stopping: CancellationToken,
     stops: StopRequests,
 }
@@ -109,8 +136,11 @@ impl Worker<'_> {
     async fn serve(&self, executor: &impl Executor) {
         let (results, queue) = mpsc::unbounded_channel();
         let work = async {
-            tokio::join!(self.work(executor, results), self.report(queue));
-            deliver(self.client, Command::EndSession { session: self.keeper.session() }).await;
+            let (has_detached, ()) = tokio::join!(self.work(executor, results), self.report(executor, queue));
+            if !has_detached {
+                deliver(self.client, Command::EndSession { session: self.keeper.session() }).await;
+                executor.closed(self.keeper.session());
+            }
         };
         // What is not reported by then expires with the session.
         let leave_timeout = async {
@@ -120,36 +150,73 @@ impl Worker<'_> {
         };
         tokio::select! {
             () = work => {}
-            () = leave_timeout => {}
+            () = leave_timeout => if self.keeper.session_status().borrow().over {
+                executor.closed(self.keeper.session());
+            },
         }
     }
 
-    async fn work(&self, executor: &impl Executor, results: mpsc::UnboundedSender<AttemptReport>) {
-        let (mut seen_revision, mut attempts) = (Revision(0), TaskSet::new());
+    /// Returns whether it has left an attempt to the next agent.
+    async fn work(&self, executor: &impl Executor, results: mpsc::UnboundedSender<AttemptReport>) -> bool {
+        let (mut seen_revision, mut attempts, detach) = (Revision(0), TaskSet::new(), CancellationToken::new());
         let mut start = |(revision, orders): (Revision, Vec<(TimerName, Run)>)| {
             while attempts.try_join_next().is_some() {}
             for (timer, run) in orders {
-                let (status, stopping) = (self.keeper.session_status(), self.stopping.clone());
-                let stop_budget = (self.keeper.ttl() / 4).min(Duration::from_secs(1));
-                let assignment =
-                    Assignment { timer, run, status, stop_budget, stopping, stops: self.stops.subscribe() };
+                let assignment = Assignment {
+                    timer,
+                    run,
+                    session: self.keeper.session(),
+                    is_inherited: self.is_resumed,
+                    status: self.keeper.session_status(),
+                    stop_budget: (self.keeper.ttl() / 4).min(Duration::from_secs(1)),
+                    stopping: self.stopping.clone(),
+                    detach: detach.clone(),
+                    stops: self.stops.subscribe(),
+                };
                 let (work, results) = (executor.execute(assignment.clone()), results.clone());
-                attempts.spawn(async move { results.send(attempt(assignment, work).await).ok() });
+                attempts.spawn(async move { attempt(assignment, work).await.map(|report| drop(results.send(report))) });
             }
             revision
         };
+        let is_behind = |seen| self.keeper.session_status().borrow().held.values().any(|token| token.revision() > seen);
 
-        while let Some(orders) = self.stopping.run_until_cancelled(self.orders(seen_revision)).await {
+        if self.is_resumed {
+            // The first renewal lists the attempts. Without that list, the session would end under a running job.
+            self.keeper.session_status().wait_for(|status| status.renewals > 0).await.ok();
+        }
+        while (!self.is_resumed || is_behind(seen_revision))
+            && let Some(orders) = self.stopping.run_until_cancelled(self.orders(seen_revision)).await
+        {
             seen_revision = start(orders);
         }
 
-        // Attempts that were assigned meanwhile are returned, or their retries would wait for a TTL.
+        // Attempts that were assigned meanwhile are returned, or they would count as lost.
         self.withdraw().await;
         self.keeper.renewed(LEAVE_TIMEOUT + self.client.allowance()).await;
-        while self.keeper.session_status().borrow().held.values().any(|token| token.revision() > seen_revision) {
+        while is_behind(seen_revision) {
             seen_revision = start(self.orders(seen_revision).await);
         }
-        while attempts.join_next().await.is_some() {}
+        drop(results);
+
+        // The last renewal gives the next agent a whole TTL to adopt the attempts.
+        let last_renewal = async {
+            executor.exiting().await;
+            self.keeper.renewed(LEAVE_TIMEOUT + self.client.allowance()).await;
+            detach.cancel();
+            pending().await
+        };
+        let ended = async {
+            let mut has_detached = false;
+            while let Some(reported) = attempts.join_next().await {
+                has_detached |= matches!(reported, Ok(None));
+            }
+            has_detached
+        };
+        tokio::select! {
+            biased;
+            has_detached = ended => has_detached,
+            never = last_renewal => never,
+        }
     }
 
     async fn withdraw(&self) {
@@ -192,27 +259,32 @@ impl Worker<'_> {
         }
     }
 
-    async fn report(&self, mut queue: mpsc::UnboundedReceiver<AttemptReport>) {
+    async fn report(&self, executor: &impl Executor, mut queue: mpsc::UnboundedReceiver<AttemptReport>) {
         let mut reports = Vec::new();
         while queue.recv_many(&mut reports, REPORTS_MAX).await > 0 {
             if self.stopping.is_cancelled() {
                 // Otherwise the retries could be assigned to this worker again.
                 self.withdraw().await;
             }
-            deliver(self.client, TimerCommand::Finish(self.keeper.session(), std::mem::take(&mut reports)).into())
-                .await;
+            deliver(self.client, TimerCommand::Finish(self.keeper.session(), reports.clone()).into()).await;
+            executor.reported(self.keeper.session(), &reports);
+            reports.clear();
         }
     }
 }
 
-async fn attempt(assignment: Assignment, work: BoxedFuture<'static, AttemptResult>) -> AttemptReport {
-    let result = if assignment.may_start().await {
-        let started = Instant::now();
-        let result = work.await;
-        let duration_ms = started.elapsed().as_millis().try_into().ok();
-        AttemptResult { duration_ms, output: tail(&result.output), ..result }
-    } else {
-        Outcome::Interrupted.into()
+/// Returns the attempt's report, or `None` if it goes on without this worker.
+async fn attempt(assignment: Assignment, work: BoxedFuture<'static, Ending>) -> Option<AttemptReport> {
+    let may_run = assignment.is_inherited || assignment.may_start().await;
+    let started = Instant::now();
+    let ending = if may_run { work.await } else { Ending::NotStarted(String::new()) };
+    let result = match ending {
+        Ending::Ended(result) => {
+            AttemptResult { duration_ms: result.duration_ms.or(Some(super::millis(started.elapsed()))), ..result }
+        }
+        Ending::NotStarted(output) => AttemptResult { output, ..AttemptResult::not_started() },
+        Ending::Detached => return None,
     };
-    AttemptReport { timer: assignment.timer, token: assignment.run.attempt.token, result }
+    let result = AttemptResult { output: tail(&result.output), ..result };
+    Some(AttemptReport { timer: assignment.timer, token: assignment.run.attempt.token, result })
 }

@@ -62,10 +62,10 @@ pub struct TimerFile {
     /// The time from SIGTERM to SIGKILL, if the lease lasts that long. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_grace: Option<Duration>,
-    /// Further attempts after a failure or a timeout. Default: `0`.
+    /// Further attempts of a run that has started, whatever ended the last one. Default: `0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
-    /// The wait before each of those attempts. Default: `1s`.
+    /// The wait before a retry after a failure or a timeout. Default: `1s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_delay: Option<Duration>,
     /// The minimum fence level of a machine, up to F2. Default: `F1`.

@@ -19,7 +19,7 @@ use crate::os::clock::BootInstant;
 pub(super) fn foreground(reaper: &mut Reaper<'_>, main: Pid) -> Result<Exit, Killed> {
     reaper.is_started = true;
     let exit = wait_for(reaper, main)?;
-    if exit == Exit::Code(0) && reaper.server.files.is_some() && !reaper.is_stopping && !reaper.children().is_empty() {
+    if exit == Exit::Code(0) && reaper.server.spec().is_some() && !reaper.is_stopping && !reaper.children().is_empty() {
         let reason = "the command exited and left processes in the background; for a daemon, set `type = \"forking\"` or \
                    keep it in the foreground";
         reaper.explain(reason.to_owned(), false);

@@ -58,7 +58,7 @@ pub(super) fn run(link: &OwnedFd, server: &Workload<'_>, lock_memory: bool) -> i
     if let Err(error) = mounted {
         eprintln!("cannot mount a private /proc; the server sees the host's: {error}");
     }
-    let relay = host_id.filter(|_| mounted.is_ok() && server.files.is_none()).and_then(Relay::install);
+    let relay = host_id.filter(|_| mounted.is_ok() && server.spec().is_none()).and_then(Relay::install);
     if let (None, Some(id)) = (server.spec(), host_id) {
         isolate::set_next_pid(id);
     }

@@ -1,4 +1,4 @@
-//! The processes that copy a server's output to its log: a writer, and a keeper that replaces the writer if it dies.
+//! The processes that copy a program's output to its log: a writer, and a keeper that replaces the writer if it dies.
 //!
 //! The shim cannot replace the writer itself, because its later children would be inside the server's PID namespace.
 //!
@@ -8,17 +8,19 @@
 //! - Both hold the pipe's reading end, so the death of either sends the server no SIGPIPE.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
 
+use leaseward_os::internal::Tail;
+use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, dup2_stdin};
 
 use super::exec::silence_stdout;
 use crate::files;
-use crate::limits::{LOG_BYTES_MAX, LOG_FLUSH_POLL, LOG_WRITER_PAUSE, SHIM_LINGER};
+use crate::limits::{LOG_BYTES_MAX, LOG_CHUNK_BYTES, LOG_FLUSH_POLL, LOG_WRITER_PAUSE, SHIM_LINGER};
 use crate::os::clock::BootInstant;
 use crate::os::{kernel, log_pipe};
 
@@ -33,14 +35,22 @@ pub(super) struct LogWriter {
 impl LogWriter {
     /// Forks the keeper. Returns it with the server's output.
     pub(super) fn start(log: &Path) -> io::Result<(Self, File)> {
-        let log_start = files::log_start(log, LOG_BYTES_MAX);
+        Self::fork(files::log_start(log, LOG_BYTES_MAX), &|| log_pipe::serve(Some(log)))
+    }
+
+    /// As [`Self::start`], for a job. Only the end of its output is kept, and written when the output is complete.
+    pub(super) fn start_tail(path: &Path) -> io::Result<(Self, File)> {
+        Self::fork(0, &|| write_tail(path))
+    }
+
+    fn fork(log_start: u64, write: &dyn Fn() -> io::Result<()>) -> io::Result<(Self, File)> {
         let (reader, output) = log_pipe::open()?;
         let pid = kernel::fork(|| {
             if dup2_stdin(&reader).is_err() || silence_stdout().is_err() {
                 return 1;
             }
             kernel::close_inherited();
-            keep_writing(log);
+            keep_writing(write);
             0
         })?;
         Ok((Self { pid: Pid::from_raw(pid), output: output.try_clone()?, log_start }, output))
@@ -62,11 +72,23 @@ impl LogWriter {
     }
 }
 
+/// Reads standard input to its end, and writes the last bytes to a file.
+fn write_tail(path: &Path) -> io::Result<()> {
+    // More than the history keeps, so that the agent can tell that the output was cut.
+    let (mut tail, mut chunk) = (Tail::new(2 * TIMER_OUTPUT_BYTES_MAX), vec![0; LOG_CHUNK_BYTES]);
+    while let length @ 1.. = io::stdin().read(&mut chunk)? {
+        tail.push(&chunk[..length]);
+    }
+    // Another writer would have nothing to write.
+    let _ = files::write(path, &String::from_utf8_lossy(tail.bytes()));
+    Ok(())
+}
+
 /// Runs writers, one after another, until one has read the pipe to its end.
-fn keep_writing(log: &Path) {
+fn keep_writing(write: &dyn Fn() -> io::Result<()>) {
     let _ = rustix::thread::set_name(c"leaseward-keep");
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
-    let write = || i32::from(log_pipe::serve(Some(log)).is_err());
+    let write = || i32::from(write().is_err());
     loop {
         let is_done = match kernel::fork(write) {
             Ok(writer) => matches!(waitpid(Pid::from_raw(writer), None), Ok(WaitStatus::Exited(_, 0))),

@@ -13,6 +13,7 @@ use leaseward_state::server::{Exit, ServerSpec};
 use leaseward_state::token::FencingToken;
 use serde::{Deserialize, Serialize};
 
+use crate::files::Files;
 use crate::os::clock::BootInstant;
 use crate::os::process::ProcessId;
 use crate::unit::run::UnitRun;
@@ -40,6 +41,9 @@ pub(crate) struct Order {
     /// For [`Work::Command`]: the grace period of the processes that outlive the command, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) command_grace_ms: Option<u64>,
+    /// For [`Work::Captured`]. An agent of release 0.1.2 omits it, and starts this release's shims until its restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) job: Option<JobOrder>,
 }
 
 impl Order {
@@ -49,6 +53,14 @@ impl Order {
             Work::Server { spec, .. } | Work::Captured { spec, .. } => spec.stop_grace_ms,
             Work::Command => self.command_grace_ms.unwrap_or(0),
         })
+    }
+
+    /// Returns the files through which a later agent finds the run, if it outlives its starter.
+    pub(crate) fn files(&self) -> Option<Files> {
+        match &self.work {
+            Work::Server { run_dir, .. } => Some(Files::new(run_dir, &self.server)),
+            _ => self.job.as_ref().map(|job| Files::of_job(&job.dir, &self.lease, self.token)),
+        }
     }
 
     /// Returns the systemd unit that the server is, if it is one.
@@ -96,9 +108,20 @@ pub(crate) enum Work {
     /// The command on the shim's own command line, with the caller's terminal and environment. It is stopped when the
     /// caller disconnects.
     Command,
-    /// A command with the clean environment of a server. Its output goes to the shim's standard error, and it is
-    /// stopped when the caller disconnects.
+    /// A command with the clean environment of a server. Without [`Order::job`], its output goes to the shim's standard
+    /// error, and it is stopped when the caller disconnects.
     Captured { spec: Box<ServerSpec>, files_open: Option<u64> },
+}
+
+/// What lets a timer's job outlive its agent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct JobOrder {
+    /// The directory of its records.
+    pub(crate) dir: PathBuf,
+    /// When the agent started it.
+    pub(crate) started: BootInstant,
+    /// As in [`Work::Server`].
+    pub(crate) stop_lead_ms: u64,
 }
 
 /// A request to a shim.

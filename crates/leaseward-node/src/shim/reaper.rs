@@ -39,7 +39,7 @@ use crate::os::{family, kernel, log_pipe};
 /// The pause after a failed `accept`. The listener stays readable, and init has real-time priority.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
-/// What init runs. A guarded command has no files and no listener.
+/// What init runs. A guarded command has no files, and only a server has a listener.
 pub(super) struct Workload<'a> {
     pub(super) order: &'a Order,
     pub(super) job: &'a Job,
@@ -162,7 +162,8 @@ impl<'a> Reaper<'a> {
                 if is_repeated && !matches!(self.server.order.work, Work::Command) {
                     return Ok(Event::Idle);
                 }
-                if self.server.files.is_some_and(|files| in_child(|| files.suspended().exists())) {
+                let files = self.server.spec().and(self.server.files);
+                if files.is_some_and(|files| in_child(|| files.suspended().exists())) {
                     let _ = self.set_suspended(false);
                 }
                 Ok(Event::Stop)

@@ -75,6 +75,8 @@ pub(super) struct Shim {
     pub(super) leftovers: Option<String>,
     /// When the grace period of a stop ends, and how long it is.
     pub(super) kill_at: Option<(BootInstant, Duration)>,
+    /// Whether the main process was asked to stop before it had exited.
+    pub(super) was_stopped: bool,
     /// The grace period that has run out, if one has.
     pub(super) exceeded_grace: Option<Duration>,
     /// When to ask the server to stop, unless its deadline is extended first.
@@ -106,7 +108,7 @@ impl Shim {
             if ready.init_exit {
                 return self.finish(&clients, is_unrenewed);
             }
-            if ready.signal && matches!(self.signals.read_signal(), Ok(Some(_))) && self.is_server() {
+            if ready.signal && matches!(self.signals.read_signal(), Ok(Some(_))) && self.outlives_starter() {
                 self.stop(self.stop_grace);
             }
 
@@ -235,7 +237,7 @@ impl Shim {
         }
 
         is_open &= client.pending.len() <= LINE_BYTES_MAX;
-        if !is_open && client.starter && !self.is_server() {
+        if !is_open && client.starter && !self.outlives_starter() {
             // Only its starter can extend a command's deadline or receive its exit status.
             self.stop(self.stop_grace);
         }
@@ -288,7 +290,11 @@ impl Shim {
 
     /// Plans a graceful stop before the deadline, in case the agent is dead or hangs.
     fn plan_stop(&mut self) {
-        if let Work::Server { stop_lead_ms: lead @ 1.., .. } = self.order.work {
+        let lead = match self.order.work {
+            Work::Server { stop_lead_ms, .. } => stop_lead_ms,
+            _ => self.order.job.as_ref().map_or(0, |job| job.stop_lead_ms),
+        };
+        if lead > 0 {
             let at = BootInstant(self.timer.deadline().0.saturating_sub(lead.saturating_mul(1_000_000)));
             let now = BootInstant::now();
             let half = now + self.timer.deadline().saturating_since(now) / 2;
@@ -299,8 +305,8 @@ impl Shim {
         }
     }
 
-    /// Returns whether this shim runs a server, which outlives its starter, rather than a guarded command.
-    fn is_server(&self) -> bool {
+    /// Returns whether this shim runs a server or a timer's job, rather than a guarded command.
+    fn outlives_starter(&self) -> bool {
         self.files.is_some()
     }
 
@@ -310,6 +316,7 @@ impl Shim {
 
     /// Asks the server to stop. A second call can only shorten the grace period.
     fn stop(&mut self, grace: Duration) {
+        self.was_stopped |= self.exit.is_none();
         let end = (BootInstant::now() + grace, grace);
         self.kill_at = Some(self.kill_at.map_or(end, |earlier| earlier.min(end)));
         let request = [&[STOP][..], &end.0.0.to_ne_bytes()].concat();
@@ -319,7 +326,7 @@ impl Shim {
     /// Returns the line that tells the user why processes were killed, if any were.
     fn kill_notice(&self) -> Option<String> {
         let text = match (&self.leftovers, self.exceeded_grace.filter(|grace| !grace.is_zero())) {
-            (Some(leftovers), _) if self.is_server() => {
+            (Some(leftovers), _) if matches!(self.order.work, Work::Server { .. }) => {
                 format!("the main process exited, so {leftovers} got SIGTERM, and SIGKILL within {CRASH_GRACE_MAX:?}")
             }
             (Some(leftovers), _) => format!("killed {leftovers}; make the command wait for its work"),
@@ -358,13 +365,18 @@ impl Shim {
             (None, _) => Exit::Unseen,
         };
 
+        // A slow disk must not cost a job its result. After a stop, the exit status says too little without the record.
+        if self.order.job.is_some() && self.started && !self.was_stopped {
+            report_exit(clients, exit);
+        }
+
         // Write the records while the lock is held, so that they cannot overwrite those of the next run.
         if let Some(files) = &self.files {
             if is_unrenewed {
                 let why = files::UNRENEWED.to_owned();
                 let _ = files::write(&files.cause(), &CauseRecord { why, is_permanent: false });
             }
-            let record = ExitRecord { order: self.order, init: status.init, at, exit };
+            let record = ExitRecord { order: self.order, init: status.init, at, exit, was_stopped: self.was_stopped };
             match files::write(&files.exit(), &record) {
                 Ok(()) => files.remove_live(),
                 Err(error) => eprintln!("write {}: {error}", files.exit().display()),
@@ -383,10 +395,14 @@ impl Shim {
         drop(self.lock);
         // Releasing locked memory takes a while, and no deadline depends on this process any more.
         let _ = kernel::schedule_ordinary();
-        for client in clients {
-            send_reply(&client.stream, &Reply::Over { exit });
-        }
+        report_exit(clients, exit);
         Ok(())
+    }
+}
+
+fn report_exit(clients: &[Client], exit: Exit) {
+    for client in clients {
+        send_reply(&client.stream, &Reply::Over { exit });
     }
 }
 

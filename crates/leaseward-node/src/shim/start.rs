@@ -58,26 +58,25 @@ impl Shim {
 
         // Fork the log writer before the namespace is created, so that it stays outside and survives the server.
         let mut job = Job::from_order(&order, command_line)?;
-        let mut log_writer = None;
-        let (files, stop_grace) = match &order.work {
-            Work::Server { run_dir, log, .. } => {
-                let _ = rustix::process::setsid();
-                let (writer, output) = LogWriter::start(log).map_err(|e| format!("start the log writer: {e}"))?;
-                let output = Rc::new(output);
-                (log_writer, job.output) = (Some(writer), Some([Rc::clone(&output), output]));
-                (Some(Files::new(run_dir, &order.server)), order.stop_grace())
-            }
-            Work::Command => (None, DEADLINE_AHEAD_MAX),
-            Work::Captured { .. } => {
-                let _ = rustix::process::setsid();
-                (None, DEADLINE_AHEAD_MAX)
-            }
+        let (files, is_server) = (order.files(), matches!(order.work, Work::Server { .. }));
+        let stop_grace = if files.is_some() { order.stop_grace() } else { DEADLINE_AHEAD_MAX };
+        if !matches!(order.work, Work::Command) {
+            let _ = rustix::process::setsid();
+        }
+        let started = match (&order.work, &files) {
+            (Work::Server { log, .. }, _) => Some(LogWriter::start(log)),
+            (_, files) => files.as_ref().map(|files| LogWriter::start_tail(&files.output())),
         };
+        let mut log_writer = None;
+        if let Some((writer, output)) = started.transpose().map_err(|e| format!("start the log writer: {e}"))? {
+            let output = Rc::new(output);
+            (log_writer, job.output) = (Some(writer), Some([Rc::clone(&output), output]));
+        }
 
         if site != Site::Fence {
             job = job.with_command(&[], [Mark::Run.variable(&order)])?;
         }
-        if let (None, false, Some((name, value))) = (&files, options.unfenced, systemctl::variable()) {
+        if let (false, false, Some((name, value))) = (is_server, options.unfenced, systemctl::variable()) {
             job.set_default(name, value);
         }
 
@@ -100,7 +99,7 @@ impl Shim {
         let locked = order.real_time && super::lock_memory(privileged);
 
         let mut listener = files.as_ref().map(|files| listen(files.socket())).transpose()?;
-        let calls = files.as_ref().map(|files| listen(files.context())).transpose()?;
+        let calls = files.as_ref().filter(|_| is_server).map(|files| listen(files.context())).transpose()?;
         for stale in files.iter().flat_map(|files| [files.cause(), files.suspended()]) {
             let _ = std::fs::remove_file(stale);
         }
@@ -118,6 +117,10 @@ impl Shim {
             // Init closes its copies. While they are open, neither init nor the clients would notice the shim's death.
             drop((ours.take(), listener.take(), signals.take()));
             (channel.stream, channel.stdin) = (None, None);
+            if let (false, Some([_, errors])) = (is_server, &job.output) {
+                // A job has no log for init's warnings.
+                let _ = nix::unistd::dup2_stderr(errors);
+            }
             let log_start = log_writer.as_ref().map_or(0, |writer| writer.log_start);
             let server = Workload { order: &order, job: &job, files: files.as_ref(), calls, log_start };
             match options.unfenced {
@@ -194,6 +197,7 @@ impl Shim {
             exit: None,
             leftovers: None,
             kill_at: None,
+            was_stopped: false,
             exceeded_grace: None,
             stop_at: None,
             lock,

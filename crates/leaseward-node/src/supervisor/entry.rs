@@ -316,6 +316,7 @@ pub(super) fn order(config: &NodeConfig, boot_id: &str, server: &ServerName, ent
         attempt: entry.attempt,
         real_time: config.real_time,
         command_grace_ms: None,
+        job: None,
         work: Work::Server {
             run_dir: config.run_dir.clone(),
             log: files::log_path(&config.log_dir, server),

@@ -1,12 +1,12 @@
 //! Tests which processes of a command get the stop signal, behind each kind of wrapper and master.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_node::internal::spawn_job;
-use leaseward_node::{BootInstant, Capture, GuardOrder, fence};
+use leaseward_node::internal::Job;
+use leaseward_node::{BootInstant, GuardOrder, fence};
+use leaseward_state::timer::{Schedule, TimerSpec};
 use leaseward_state::{FencingToken, LeaseName};
 use leaseward_test_support::left_out;
 use leaseward_test_support::wait::until;
@@ -43,9 +43,9 @@ async fn stop(shell: &str, script: &str, grace: Duration, unfenced: bool) -> (St
         deadline: BootInstant::now() + 10 * WAIT_MAX,
         real_time: false,
     };
-    let (mut reader, writer) = std::io::pipe().unwrap();
-    let capture = Capture { user: None, directory: Some(dir.display().to_string()), output: writer.into(), unfenced };
-    let job = spawn_job(order, capture, 60_000).await.unwrap();
+    let (records, mut timer) = (Job::new(dir, &order.lease, order.token), TimerSpec::new(Schedule::Every(1_000)));
+    (timer.directory, timer.stop_grace_ms) = (Some(dir.display().to_string()), 60_000);
+    let job = records.start(order, &timer, Duration::ZERO, unfenced).await.unwrap();
 
     let is_up = |name: &str| dir.join(name).with_extension("up").exists();
     until("the worker is up", || is_up("w") && (is_up("master") || !script.contains("master"))).await;
@@ -54,8 +54,7 @@ async fn stop(shell: &str, script: &str, grace: Duration, unfenced: bool) -> (St
     job.stop(grace).await.unwrap();
     tokio::time::timeout(WAIT_MAX, job.wait()).await.expect(script).unwrap();
 
-    let mut output = String::new();
-    reader.read_to_string(&mut output).unwrap();
+    let output = records.output().await;
     (std::fs::read_to_string(dir.join("log")).unwrap_or_default(), output)
 }
 

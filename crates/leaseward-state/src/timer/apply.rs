@@ -1,6 +1,7 @@
 //! Defines timers and registers their workers.
 
 mod changes;
+mod restore;
 mod runs;
 pub(crate) mod stop;
 
@@ -9,10 +10,11 @@ use std::sync::Arc;
 
 use self::changes::end_schedule;
 use self::runs::{advance_timer, end_attempt, finish_attempts};
-use super::{Timer, TimerCommand, TimerEvent, TimerSpec, Timers, Worker, WorkerKind};
+use super::{StoppedRuns, Timer, TimerCommand, TimerEvent, TimerSpec, Timers, Worker, WorkerKind};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::extension::resolve_extension;
+use crate::feature::SAFE_DEFAULTS;
 use crate::lease::apply::restore_wait::check_max_ttl;
 use crate::lease::apply::revoke;
 use crate::limits::{TIMER_HISTORY_MAX, TIMERS_MAX};
@@ -59,7 +61,7 @@ pub(crate) fn apply_timer(
         TimerCommand::SetPaused(name, paused) => {
             let mut timer = find_timer(state, name)?;
             if timer.paused != *paused {
-                end_schedule(state, name, &mut timer);
+                end_schedule(state, name, &mut timer, state.now());
                 store_timer(state, name, Timer { paused: *paused, next: None, ..timer });
                 let event = if *paused { TimerEvent::Paused } else { TimerEvent::Resumed };
                 events.push(Event::Timer(name.clone(), event));
@@ -113,7 +115,7 @@ fn put_timer(
         Some(old) if is_same && old.spec == spec => return Ok(Reply::Version(old.version)),
         Some(mut old) => {
             if old.spec.schedule != spec.schedule {
-                end_schedule(state, name, &mut old);
+                end_schedule(state, name, &mut old, state.now());
                 old.rescheduled = true;
             }
             Timer { version: old.version + 1, spec, ..old }
@@ -168,7 +170,11 @@ fn remove_timer(
     check_version("timer", name.as_str(), Some(timer.version), version)?;
 
     // The revoked lease stays closed until the worker is fenced, so a new timer of this name cannot overlap the run.
-    if timer.running().is_some() {
+    if let Some(run) = timer.running() {
+        // The operator ends this run, so it is not announced as given up.
+        if state.feature_level() >= SAFE_DEFAULTS {
+            state.timers.stops.set(name, StoppedRuns { attempts: [run.attempt.token].into() });
+        }
         revoke(state, &name.lease(), None, events)?;
     }
 

@@ -80,9 +80,9 @@ pub struct TimerSpec {
     pub timeout_ms: u64,
     /// The time from SIGTERM to SIGKILL, in milliseconds.
     pub stop_grace_ms: u64,
-    /// Further attempts after a failure or a timeout.
+    /// Further attempts of a run that has started, whatever ended the last one.
     pub retries: u32,
-    /// The wait before each retry, in milliseconds.
+    /// The wait before a retry after a failure or a timeout, in milliseconds.
     pub retry_delay_ms: u64,
     /// The minimum fence level of a machine.
     pub requires_fence: FenceLevel,

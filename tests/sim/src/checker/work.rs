@@ -1,15 +1,16 @@
-//! Checks timer handlers and work in `hold` by their effects: none overlaps its successor, and no due run is lost.
+//! Checks timer handlers and work in `hold` by their effects: none overlaps its successor, no due run is lost, and
+//! none starts more often than its `retries` allow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward::{FencingToken, TimerRun};
-use leaseward_state::limits::TIMER_LOSSES_MAX;
 use leaseward_state::timer::{HistoryEntry, Occurrence};
 use leaseward_state::{Generation, Revision, State};
 
 use super::Checker;
 use crate::clocks::At;
 use crate::host::Host;
+use crate::workload::work::RETRIES;
 
 #[derive(Default)]
 pub(super) struct Work {
@@ -69,6 +70,8 @@ impl Checker {
         let mut inner = self.lock();
         inner.work.first_due = inner.work.first_due.or(due);
         let is_new = inner.work.attempts.insert((run.token.generation(), run.id.clone(), run.attempt));
+        let attempt = |number| (run.token.generation(), run.id.clone(), number);
+        let starts = inner.work.attempts.range(attempt(0)..=attempt(u32::MAX)).count();
         let change = inner.work.changes.iter().rfind(|change| change.revision < run.token.revision());
         let is_outdated = change.zip(due).is_some_and(|(change, due)| {
             due < change.sent || change.every_ms.is_none_or(|every| !due.is_multiple_of(every))
@@ -76,6 +79,9 @@ impl Checker {
         drop(inner);
         if is_outdated && run.attempt == 1 {
             self.violated(now, &format!("{} started after its schedule had ended", run.id));
+        }
+        if starts > 1 + RETRIES as usize {
+            self.violated(now, &format!("{} started {starts} times, with {RETRIES} retries", run.id));
         }
         if !is_new {
             self.violated(now, &format!("attempt {} of {} started twice", run.attempt, run.id));
@@ -94,7 +100,7 @@ impl Checker {
             HistoryEntry::Skipped(skipped) => Some((skipped.first.0, skipped.last.0)),
             HistoryEntry::Attempt { attempt, .. } => match attempt.occurrence {
                 Occurrence::Scheduled(due)
-                    if attempt.number >= TIMER_LOSSES_MAX || state.is_attempt_stopped(name, attempt.token) =>
+                    if attempt.number > RETRIES || state.is_attempt_stopped(name, attempt.token) =>
                 {
                     Some((due.0, due.0))
                 }

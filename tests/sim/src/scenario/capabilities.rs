@@ -8,7 +8,7 @@ use std::time::Duration;
 use leaseward_raft::runtime::clock::ClockKind;
 use leaseward_state::internal::SafetyRule::{
     GroupStart, GroupStop, GroupWith, RestoreLeases, RestoreServers, RestoreTokens, Resume, ServiceDeactivate,
-    ServiceFence, TimerChange, TimerFence, TimerRetry, TokenRevoked, TokenRoles, TokenSessions,
+    ServiceFence, TimerChange, TimerFence, TimerRetry, TimerRetryLimit, TokenRevoked, TokenRoles, TokenSessions,
 };
 use leaseward_state::internal::{StopRun, TimerExtension};
 use leaseward_state::server::Wanted;
@@ -28,7 +28,7 @@ pub(super) const TIMERS: Scenario = Scenario {
     name: "timers",
     setup: || Setup { leases: 0, workloads: &[Workload::Timers], ..contenders() },
     script: timers,
-    detects: &[Capability(TimerFence), Capability(TimerRetry), Capability(Resume)],
+    detects: &[Capability(TimerFence), Capability(TimerRetry), Capability(TimerRetryLimit), Capability(Resume)],
 };
 
 pub(super) const TIMER_CHANGES: Scenario =
@@ -118,7 +118,8 @@ fn suspend_workers(harness: &mut Harness, kind: &str) {
     }
 }
 
-/// A worker does not learn that its attempt was revoked. Workers are suspended, runs are stopped, and the leader dies.
+/// A worker does not learn that its attempt was revoked. Workers are suspended, which uses up the run's retries. Then runs
+/// are stopped, and the leader dies.
 fn timers(harness: &mut Harness) {
     harness.checker.make_work_endless(true);
     let worker = next_worker(harness, TIMER, None);

@@ -16,6 +16,9 @@ use crate::host::Host;
 pub(crate) const TIMER: &str = "tick";
 pub(crate) const EVERY_MS: u64 = 500;
 
+/// The timer's `retries`.
+pub(crate) const RETRIES: u32 = 2;
+
 /// The lease for `hold`.
 pub(crate) const HELD: &str = "held";
 
@@ -31,7 +34,8 @@ pub(crate) async fn handle_timer(host: Arc<Host>, checker: Checker, cluster: Clu
             Ok(())
         }
     };
-    let timer = cluster.timer(TIMER).every(Duration::from_millis(EVERY_MS)).misfire(Misfire::RunAll).ttl(ttl);
+    let timer = cluster.timer(TIMER).every(Duration::from_millis(EVERY_MS)).misfire(Misfire::RunAll);
+    let timer = timer.retries(RETRIES).ttl(ttl);
     loop {
         if let Ok(_registered) = timer.clone().spawn(handler.clone()).await {
             pending::<()>().await;

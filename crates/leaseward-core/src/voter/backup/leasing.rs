@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::replica::restore::{StoppedNode, Transition};
+use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_raft::tls::Tls;
 use leaseward_raft::{Backend, Database, Settings, VotingEligibility};
@@ -127,6 +128,7 @@ impl OfflineLeasing {
             (self.on_wait)(wait);
             safe_at += wait;
             paused = next.state.pause_servers_without_grace();
+            next.state.give_up_unknown_runs(UnixMillis(wall_millis()));
         }
 
         let missing = self.copy_content(next, to).await?;

@@ -229,6 +229,7 @@ impl Restore {
         let Prepared { taken, generation, peers, .. } = prepared;
         if !self.is_rehearsal {
             state.pause_servers_without_grace();
+            state.give_up_unknown_runs(UnixMillis(wall_millis()));
             if !SafetyRule::RestoreLeases.is_disabled() {
                 state.begin_restore_wait();
             }

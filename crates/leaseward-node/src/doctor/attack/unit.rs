@@ -192,6 +192,7 @@ impl TestUnit {
             attempt: 0,
             real_time: true,
             command_grace_ms: None,
+            job: None,
             work: Work::Server {
                 run_dir: self.dir.clone(),
                 log: self.dir.join("log"),

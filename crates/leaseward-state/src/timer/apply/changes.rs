@@ -18,12 +18,12 @@ impl DocRow for ScheduleChange {
     type Key = TimerName;
 }
 
-/// Ends the timer's current schedule or pause. The caller then stores the changed timer.
-pub(super) fn end_schedule(state: &mut State, name: &TimerName, timer: &mut Timer) {
+/// Ends the timer's current schedule or pause at `until`. The caller then stores the changed timer.
+pub(super) fn end_schedule(state: &mut State, name: &TimerName, timer: &mut Timer, until: UnixMillis) {
     if state.feature_level() < TEMPLATE_INPUTS || SafetyRule::TimerChange.is_disabled() {
         return;
     }
-    let (earlier, until) = (state.schedule_change(name), state.now());
+    let earlier = state.schedule_change(name);
     let mut ended = earlier.map(|change| change.ended.clone()).unwrap_or_default();
     let from = timer.next.take().or(earlier.map(|change| change.from)).filter(|from| !timer.paused && *from <= until);
     ended.extend(from.map(|from| EndedSchedule { schedule: timer.spec.schedule.clone(), from, until }));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::changes::advance_change;
 use super::store_timer;
 use crate::event::Event;
+use crate::feature::SAFE_DEFAULTS;
 use crate::lease::apply::{end_grant, grant_lease};
 use crate::lease::{GrantEnd, Lease, Waiter};
 use crate::limits::{TIMER_HISTORY_MAX, TIMER_LOSSES_MAX, TIMER_OUTPUT_BYTES_MAX};
@@ -107,10 +108,12 @@ pub(super) fn end_attempt(
     let Some(run) = timer.running().cloned() else { return false };
     let (name, mut timer, outcome) = (name.clone(), timer.clone(), result.outcome);
 
-    // Only failures use up `retries`. Lost and interrupted attempts have their own limit, because the run may be what
-    // kills its workers.
-    let failures = run.failures.saturating_add(outcome.is_failure().into());
-    debug_assert!(failures <= run.attempt.number, "each attempt fails at most once");
+    // An attempt that may have done some of its work uses up a retry. The others have their own limit, so that a run
+    // that no worker can start ends too.
+    let counts_all = state.feature_level() >= SAFE_DEFAULTS && !SafetyRule::TimerRetryLimit.is_disabled();
+    let is_counted = if counts_all { result.may_have_started() } else { outcome.is_failure() };
+    let failures = run.failures.saturating_add(is_counted.into());
+    debug_assert!(failures <= run.attempt.number, "each attempt counts at most once");
     let is_bad = outcome != Outcome::Succeeded;
     let is_stopped = state.is_attempt_stopped(&name, run.attempt.token);
     let retried = is_bad

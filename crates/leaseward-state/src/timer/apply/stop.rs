@@ -49,7 +49,7 @@ pub(crate) fn stop_run(state: &mut State, name: &TimerName, only: Option<Occurre
     Ok(Reply::Version(token.revision().0))
 }
 
-fn record_no_retry(state: &mut State, name: &TimerName, token: FencingToken) {
+pub(super) fn record_no_retry(state: &mut State, name: &TimerName, token: FencingToken) {
     let history = &mut state.timers.history;
     let key = history
         .range((name.clone(), 0)..(name.clone(), u64::MAX))

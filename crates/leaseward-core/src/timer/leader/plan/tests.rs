@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use leaseward_state::audit::Principal;
 use leaseward_state::command::OpenMachine;
-use leaseward_state::feature::{FEATURE_LEVEL, KEYS};
+use leaseward_state::feature::{FEATURE_LEVEL, KEYS, SAFE_DEFAULTS};
 use leaseward_state::internal::notify::{NotifyCommand, ReceiverSpec};
 use leaseward_state::internal::{Orders, Poll, Respond, StopRun, TimerExtension, TimerPoll, TimerStopsPoll};
 use leaseward_state::lease::LeaseState;
@@ -12,7 +12,7 @@ use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::server::FenceLevel;
 use leaseward_state::session::Incarnation;
-use leaseward_state::timer::{Attempt, AttemptReport, HistoryEntry, Schedule, TimerCommand, TimerSpec};
+use leaseward_state::timer::{Attempt, AttemptReport, AttemptResult, HistoryEntry, Schedule, TimerCommand, TimerSpec};
 use leaseward_state::{ClusterMillis, Command, Entry, Reply, Revision, Term};
 
 use super::*;
@@ -128,8 +128,23 @@ impl World {
     }
 
     fn report(&self, outcome: Outcome) -> Command {
-        let report = AttemptReport { timer: name(), token: self.running().unwrap().token, result: outcome.into() };
+        self.report_result(AttemptResult { duration_ms: Some(1), ..outcome.into() })
+    }
+
+    fn report_result(&self, result: AttemptResult) -> Command {
+        let report = AttemptReport { timer: name(), token: self.running().unwrap().token, result };
         TimerCommand::Finish(self.session(), vec![report]).into()
+    }
+
+    fn add_receiver(&mut self) {
+        let spec = ReceiverSpec { command: vec!["/bin/true".into()], timeout_ms: 1, ..ReceiverSpec::default() }.into();
+        self.apply(NotifyCommand::Put { name: "ops".parse().unwrap(), spec, if_version: None });
+    }
+
+    /// Returns the timer's problems.
+    fn problems(&self) -> Vec<String> {
+        let all = crate::problems::objects::others(&self.state, 0).into_iter();
+        all.filter(|it| it.object_kind == "timer").map(|it| format!("{}: {}", it.kind, it.text)).collect()
     }
 
     fn run(&mut self, now: u64, outcome: Outcome) -> Option<Attempt> {
@@ -221,9 +236,10 @@ fn scheduled_and_manual_runs_wait_for_the_current_one() {
 }
 
 #[test]
-fn unreported_attempt_is_repeated_only_after_its_worker_is_fenced() {
-    for end in 0..5 {
-        let mut world = World::new(|_| ());
+fn unreported_attempt_is_repeated_only_with_a_retry_and_after_its_worker_is_fenced() {
+    for (end, retries) in (0..5).flat_map(|end| [(end, 0), (end, 1)]) {
+        let mut world = World::new(|spec| spec.retries = retries);
+        world.add_receiver();
         let first = world.start(HOUR).unwrap();
         let (lease, token, session, late) =
             (name().lease(), first.token, world.session(), world.report(Outcome::Succeeded));
@@ -243,6 +259,16 @@ fn unreported_attempt_is_repeated_only_after_its_worker_is_fenced() {
         assert_eq!(world.state.lease(&lease).unwrap().state, LeaseState::Delayed { token, delay_ms }, "{end}");
         assert_eq!(world.start(HOUR), None);
         world.apply(Command::EndDelay { lease, token, term: TERM });
+        if retries == 0 {
+            assert_eq!(
+                (world.start(HOUR), world.state.receivers().next().unwrap().1.queued > 0),
+                (None, true),
+                "{end}"
+            );
+            assert_matches!(&world.problems()[..], [it] if it.starts_with("timer_failed") && it.contains("m1 was lost"));
+            assert_eq!((world.catch_up(2 * HOUR), world.problems()), (vec![2], vec![]));
+            continue;
+        }
         let second = world.start(HOUR).unwrap();
         assert_eq!((second.occurrence, second.number, &*second.worker), (first.occurrence, 2, "m2"));
         assert!(second.token > token);
@@ -290,9 +316,11 @@ fn stop_cancels_a_planned_retry_and_then_a_requested_run() {
 #[test]
 fn recreated_timer_waits_for_the_removed_ones_attempt() {
     let mut world = World::new(|_| ());
+    world.add_receiver();
     let (token, spec) = (world.start(HOUR).unwrap().token, world.state.timer(&name()).unwrap().spec.as_ref().clone());
     world.apply(TimerCommand::Remove(name(), None));
     assert_eq!(world.state.timer_history(&name()).count(), 0);
+    assert_eq!(world.state.receivers().next().unwrap().1.queued, 0, "a removal is no failure");
     world.apply(TimerCommand::Put(name(), spec.into(), None));
     assert_eq!((world.start(HOUR), world.start(2 * HOUR)), (None, None));
     world.apply(Command::EndDelay { lease: name().lease(), token, term: TERM });
@@ -308,8 +336,50 @@ fn retries_are_delayed_and_limited_and_never_disable_the_timer() {
     assert_eq!(world.start(HOUR + 999), None);
     assert_eq!(world.run(HOUR + 1_000, Outcome::TimedOut).unwrap().number, 2);
     assert!(world.state.timer(&name()).unwrap().failing);
-    assert_eq!(std::iter::from_fn(|| world.run(2 * HOUR, Outcome::Interrupted)).count(), 10);
+    assert_eq!(std::iter::from_fn(|| world.run(2 * HOUR, Outcome::Interrupted)).count(), 2);
     assert_eq!(world.catch_up(3 * HOUR), [3]);
+}
+
+#[test]
+fn attempt_that_did_not_start_uses_no_retry() {
+    for (given_back, runs) in [(9, vec![1]), (10, vec![])] {
+        let mut world = World::new(|_| ());
+        for _ in 0..given_back {
+            world.start(HOUR).unwrap();
+            world.apply(world.report_result(AttemptResult::not_started()));
+        }
+        assert_eq!(world.problems().concat().contains("no worker could start it"), runs.is_empty());
+        assert_eq!(world.catch_up(HOUR), runs);
+    }
+}
+
+#[test]
+fn stored_timer_counts_interrupted_attempts_once_the_upgrade_is_finished() {
+    let mut world = World::at_level(SAFE_DEFAULTS - 1, |_| ());
+    assert_matches!(&world.problems()[..], [it] if it.starts_with("default_changes"));
+    assert_eq!(std::iter::from_fn(|| world.run(HOUR, Outcome::Interrupted)).count(), 10);
+    assert_eq!(world.catch_up(2 * HOUR), [2]);
+    world.apply(Command::RaiseFeatureLevel { to: SAFE_DEFAULTS, term: TERM });
+    assert_eq!(world.problems(), [""; 0]);
+    assert_eq!(std::iter::from_fn(|| world.run(3 * HOUR, Outcome::Interrupted)).count(), 1);
+}
+
+#[test]
+fn restore_repeats_the_runs_since_the_backup_only_with_retries() {
+    for (retries, runs, skips) in [(0, vec![], vec![[2, 3, 2]]), (1, vec![0, 2, 3], vec![])] {
+        let mut world = World::new(|spec| (spec.retries, spec.misfire) = (retries, Misfire::RunAll));
+        world.catch_up(HOUR);
+        world.apply(TimerCommand::Trigger(name()));
+
+        world.now = 3 * HOUR + 1;
+        world.state.give_up_unknown_runs(UnixMillis(world.now));
+        world.state = world.state.restored(UnixMillis(world.now)).unwrap();
+        world.stored = world.state.records().collect();
+        world.join("m2", FenceLevel::F2);
+        assert_eq!((world.catch_up(world.now), world.catch_up(world.now), world.skips()), (runs, vec![], skips));
+        assert_eq!(world.problems().concat().contains("a restore skipped"), retries == 0);
+        assert_eq!((world.catch_up(4 * HOUR), world.problems()), (vec![4], vec![]));
+    }
 }
 
 #[test]
@@ -449,8 +519,7 @@ fn random_delay_spreads_runs_survives_a_leader_change_and_skips_none() {
 #[test]
 fn failing_timer_is_announced_once_after_the_last_retry_of_a_run() {
     let mut world = World::new(|spec| (spec.retries, spec.retry_delay_ms) = (1, 0));
-    let spec = ReceiverSpec { command: vec!["/bin/true".into()], timeout_ms: 1, ..ReceiverSpec::default() }.into();
-    world.apply(NotifyCommand::Put { name: "ops".parse().unwrap(), spec, if_version: None });
+    world.add_receiver();
     for (hour, queued) in [(1, 0), (1, 1), (2, 1), (2, 1)] {
         world.run(hour * HOUR, Outcome::Failed).unwrap();
         assert_eq!(world.state.receivers().next().unwrap().1.queued, queued);
