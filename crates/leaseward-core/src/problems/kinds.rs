@@ -128,7 +128,6 @@ kinds! {
     OPEN_ACCESS = "open_access", Info, degrades: false, after: 0;
     PLAINTEXT_ACCEPTED = "plaintext_accepted", Info, degrades: false, after: 0;
     CA_ROTATING = "ca_rotating", Info, degrades: false, after: 0;
-    BACKUPS_OFF = "backups_off", Info, degrades: false, after: 0;
     DEFAULT_CHANGES = "default_changes", Info, degrades: false, after: 0;
     RELOAD_UNREACHABLE = "reload_unreachable", Info, degrades: false, after: 0;
     UNIT_TIMEOUT = "unit_timeout", Info, degrades: false, after: 0;
