@@ -101,9 +101,11 @@ fn version_is_newer_than_every_baseline_and_is_documented() {
 #[test]
 fn released_commands_flags_and_variables_exist() {
     check_list("cli.txt", |command| {
-        let help = output(Command::new(binary()).args(command.split_whitespace()).arg("--help"));
+        // The help omits a flag that no longer has an effect. Passing it shows that it is still accepted.
+        let hidden = (command == "cert require").then_some("--restrict-reads");
+        let help = output(Command::new(binary()).args(command.split_whitespace()).args(hidden).arg("--help"));
         let options = help.lines().filter(|line| line.trim_start().starts_with('-') || line.contains("[env: "));
-        options.flat_map(|line| line.split([' ', ',', '=', '[', ']', '.'])).map(str::to_owned).collect()
+        options.flat_map(|line| line.split([' ', ',', '=', '[', ']', '.'])).chain(hidden).map(str::to_owned).collect()
     });
 }
 
