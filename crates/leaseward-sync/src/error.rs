@@ -34,13 +34,13 @@ pub enum Error {
         floor: u64,
     },
     /// The store or the source does not hold this blob.
-    #[error("blob {digest} is missing")]
+    #[error("blob {:.12} is missing", digest.to_string())]
     BlobMissing {
         /// The blob's digest.
         digest: Digest,
     },
     /// The bytes do not match their digest and were discarded.
-    #[error("blob {digest} from {} is corrupt: {why}", path.display())]
+    #[error("blob {:.12} from {} is corrupt: {why}", digest.to_string(), path.display())]
     BlobCorrupt {
         /// The damaged file, or where the bytes came from.
         path: PathBuf,

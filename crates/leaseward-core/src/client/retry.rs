@@ -164,7 +164,10 @@ impl Client {
     /// # Errors
     /// [`Error::Failed`] with `LW0801` if no node has the blob, or the last connection error if there was one.
     pub async fn blob(&self, digest: Digest) -> Result<Vec<u8>> {
-        let mut last = Error::Failed { code: Code::ContentMissing.into(), why: format!("no node has blob {digest}") };
+        let mut last = Error::Failed {
+            code: Code::ContentMissing.into(),
+            why: format!("no node has blob {:.12}", digest.to_string()),
+        };
         for _ in 0..2 * self.addresses().len().max(1) {
             match self.request_if_responsive(&RpcRequest::GetBlob(digest), Duration::from_secs(10)).await {
                 Ok((RpcResponse::Blob(Some(bytes)), _)) => return Ok(bytes),

@@ -265,5 +265,7 @@ async fn members(
 /// Returns a manifest.
 async fn manifest(api: &Api, digest: Digest) -> Result<Arc<EncodedManifest>, Fault> {
     let found = api.content.manifest(digest).await?;
-    found.ok_or_else(|| problem::of(Code::ContentMissing, format!("manifest {digest} is missing")).into())
+    found.ok_or_else(|| {
+        problem::of(Code::ContentMissing, format!("manifest {:.12} is missing", digest.to_string())).into()
+    })
 }

@@ -142,7 +142,8 @@ pub enum Blob {
 
 /// Why a source could not supply a blob.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("blob {digest}: {why}")]
+// Low roles read the message, and a whole digest would let them fetch the blob.
+#[error("blob {:.12}: {why}", digest.to_string())]
 pub struct FetchError {
     /// The digest of the requested blob.
     pub digest: Digest,
