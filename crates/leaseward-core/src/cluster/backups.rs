@@ -88,3 +88,16 @@ impl Backups {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn embedded_node_backs_up_into_its_data_directory_unless_told_not_to() {
+        let node = Settings::new("n1", "/data", ([127, 0, 0, 1], 1).into());
+        let schedule = Backups::default().schedule(&node).unwrap();
+        assert!(schedule.is_enabled && schedule.creates_dir && schedule.dir == node.data.join("backups"));
+        assert!(!Backups::default().enabled(false).schedule(&node).unwrap().is_enabled);
+    }
+}

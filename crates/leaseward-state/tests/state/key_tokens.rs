@@ -181,6 +181,7 @@ fn many_writes_are_folded_but_hide_no_wider_delete() {
 #[test]
 fn key_writes_do_not_push_administrative_records_out() {
     let mut state = teams();
+    run(&mut state, "root", KvCommand::SetQuota { bytes: 1 << 20 }).ok();
     let first = state.audit_after(Revision(0)).next().unwrap().clone();
     for number in 0..=EVENT_HISTORY_MAX {
         let caller = Principal::Anonymous(number.to_string());
