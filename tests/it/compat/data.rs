@@ -4,12 +4,15 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use leaseward_raft::net::wire::RpcRequest;
+use leaseward_state::Revision;
 use leaseward_tests::postgres::{PASSWORD, Postgres};
 use leaseward_tests::site::Site;
-use leaseward_tests::{Lab, Plan, eventually};
+use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually, owns_machine};
 use serde_json::Value;
 
 use super::{field, includes, output, recorded, recorded_json};
+use crate::local_users::as_other_user;
 
 fn unpack(archive: &str, dir: &Path) {
     fs::remove_dir_all(dir).ok();
@@ -65,6 +68,37 @@ async fn released_directories_open_and_keep_their_defaults() {
         assert_eq!(field(&lab, "policy get", ".voters_min"), "3");
         assert!(!lab.run(&["status"]).1.contains("access is open"));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upgrade_names_the_readers_that_it_restricts_and_locks_out_no_agent() {
+    let mut lab = recorded_lab().await;
+    lab.start_voter(0);
+    lab.leader().await;
+    let [admin, viewer] = ["admin", "viewer"].map(|name| lab.dir().join(name).display().to_string());
+    let run = |lab: &Lab, token: &str, command: &str| {
+        lab.run(&Vec::from_iter(["--token-file", token].into_iter().chain(command.split(' ')))).1
+    };
+    lab.works(&["token", "create", "admin", "--role", "admin", "--to", &admin]);
+    run(&lab, &admin, &format!("token create eye --role viewer --to {viewer}"));
+    let is_restricted = |lab: &Lab| run(lab, &viewer, "server get web -o json").contains("(hidden)");
+    assert!(run(&lab, &admin, "status").contains("token eye no longer reads") && !is_restricted(&lab));
+
+    as_other_user(async || {
+        let orders = RpcRequest::View { machine: "m1".parse().expect("a name"), known: Revision(0) };
+        lab.client().ask(&orders, WAIT_MAX).await.expect("still trusted");
+    });
+    if owns_machine() {
+        assert!(run(&lab, &admin, "node upgrade --finish").contains("would be locked out"));
+        lab.kill_voter(0);
+        lab.start_voter(0);
+    }
+    eventually("the upgrade is finished", async || {
+        run(&lab, &admin, "node upgrade --finish");
+        is_restricted(&lab)
+    })
+    .await;
+    assert!(!run(&lab, &admin, "status").contains("no longer read"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
