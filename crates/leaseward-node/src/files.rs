@@ -7,7 +7,7 @@
 //! - The token in `<server>.token` never decreases.
 //!
 //! Only `<server>.ocf` must survive power loss: no process survives a reboot, corrupt records are deleted, and the
-//! lease grant itself rejects old tokens.
+//! lease grant itself rejects old tokens. A run directory that may be on a tmpfs links to another one for those records.
 
 use std::fs;
 use std::io;
@@ -28,6 +28,9 @@ pub(crate) use crate::os::output::with_output;
 use crate::os::process::ProcessId;
 use crate::os::stall;
 use crate::shim::protocol::Order;
+
+/// The link in a run directory to a directory that survives a reboot. Without it, the run directory must do so itself.
+pub const DURABLE_LINK: &str = "durable";
 
 /// The suffixes of the records that lose their meaning in a reboot.
 pub(crate) const RECORDS: [&str; 10] =
@@ -141,7 +144,9 @@ impl Files {
 
     /// Holds the start request of an OCF resource, from before its `start` action until a successful `stop`.
     pub(crate) fn ocf(&self) -> PathBuf {
-        self.path("ocf")
+        // The shim of an earlier release does not know the link.
+        let (local, durable) = (self.path("ocf"), self.dir.join(DURABLE_LINK));
+        if durable.is_symlink() && !local.exists() { durable.join(format!("{}.ocf", self.stem)) } else { local }
     }
 
     /// The record of a preparation in progress.

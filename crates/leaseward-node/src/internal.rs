@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 pub use crate::doctor::attack::unit::attack_units;
 pub use crate::doctor::unit::check as check_unit;
+pub use crate::files::DURABLE_LINK;
 pub use crate::files::JOBS_DIR;
 use crate::files::{self, CauseRecord, Files};
 use crate::guarded::{GuardOrder, Guarded};

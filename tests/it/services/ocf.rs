@@ -144,6 +144,31 @@ async fn a_resource_that_survives_a_reboot_stays_on_record_until_it_is_stopped()
 }
 
 #[tokio::test]
+async fn a_record_outlives_a_run_directory_that_a_reboot_empties() {
+    let mut site = scripted_agent().await;
+    site.kill("n1");
+    site.works(r#"printf '[machine]\nrun_dir = "%s/tmpfs"\n' $PWD >>n1.toml"#);
+    site.start("n1");
+    apply(&site, "s", SCRIPTED);
+
+    // An upgrade moves the record from where an earlier release kept it, and leaves the resource alone.
+    site.kill("n1");
+    site.works("mv n1/agent/run/s.ocf tmpfs; rm tmpfs/durable");
+    site.start("n1");
+    site.until("test -e n1/agent/run/s.ocf && test ! -e tmpfs/s.ocf").await;
+    site.works("! grep ^stop calls && cp n1/agent/run/s.ocf saved && leaseward server stop s");
+    site.works("test ! -e n1/agent/run/s.ocf");
+
+    // The record and the resource, as a crash leaves them.
+    site.kill("n1");
+    site.works(
+        "sed s/$(cat /proc/sys/kernel/random/boot_id)/earlier/ saved >n1/agent/run/s.ocf; rm -r tmpfs; touch active",
+    );
+    site.start("n1");
+    site.until("test ! -e active && test ! -e n1/agent/run/s.ocf").await;
+}
+
+#[tokio::test]
 async fn a_start_that_fails_halfway_is_stopped_whatever_its_exit_code() {
     let site = scripted_agent().await;
     site.works("echo 'touch active; exit 6' >start; mv stop working-stop; echo 'exit 6' >stop");

@@ -362,7 +362,7 @@ impl Owner {
             return Err(Error::Retired { server: name(), token: *token });
         }
 
-        if let Some(why) = self.leftovers.borrow().get(&Files::new(&self.config.run_dir, server.as_str()).ocf()) {
+        if let Some(why) = self.leftovers.borrow().get(&Files::new(&self.config.run_dir, server.as_str()).live()) {
             return Err(Error::Launch { server: name(), why: why.clone() });
         }
         Ok(())

@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
+use super::leftovers::gather_records;
 use super::{ADDRESSES, Owner};
 use crate::Result;
 use crate::error::{Error, io_error};
@@ -59,6 +60,11 @@ impl Owner {
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
         if let Err(error) = stall::may_block(|| remove_torn_records(&run_dir, &boot_id)) {
             warn!(%error, "failed to clean up corrupt records from the previous boot");
+        }
+
+        // A full disk must not keep the agent from adopting its servers. The records still count where they are.
+        if let Err(error) = stall::may_block(|| gather_records(&run_dir)) {
+            warn!(%error, "cannot move the records of OCF resources to the data directory");
         }
 
         let mut owner = Self::new(config, boot_id, events, lock, forbidden.is_some());
@@ -318,7 +324,13 @@ fn lock(run_dir: &Path) -> Result<File> {
 /// Returns the sorted file stems of all records.
 fn servers(run_dir: &Path) -> Result<BTreeSet<String>> {
     let mut stems = BTreeSet::new();
-    for file in fs::read_dir(run_dir).map_err(io_error("list", run_dir))? {
+    let is_ocf = |file: &io::Result<fs::DirEntry>| {
+        file.as_ref().map_or(true, |file| file.path().extension().is_some_and(|suffix| suffix == "ocf"))
+    };
+    let link = run_dir.join(files::DURABLE_LINK);
+    let durable = link.is_symlink().then(|| fs::read_dir(&link)).transpose().map_err(io_error("list", &link))?;
+    let durable = durable.into_iter().flatten().filter(is_ocf);
+    for file in fs::read_dir(run_dir).map_err(io_error("list", run_dir))?.chain(durable) {
         let path = file.map_err(io_error("list", run_dir))?.path();
         let is_record = path
             .extension()
