@@ -23,6 +23,9 @@ fails="['/bin/sh', '-c', 'printf %s \"\$0\" >&2; exit 1', $Q]"
 echo "check.command = $fails" >policy.toml
 leaseward config policy bad -f policy.toml
 leaseward config publish bad --from tree --no-wait
+echo "check = { command = ['true'], user = $Q }" >policy.toml
+leaseward config policy logged -f policy.toml
+leaseward config publish logged --from tree --no-wait
 echo "command = ['sh', '-c', 'printenv T; exec sleep 600', $Q]
 env.T = $Q
 labels = { $Q = $Q }
@@ -140,13 +143,13 @@ async fn user_text_is_escaped_in_every_format() {
     check_messages_and_data(&site);
     check_event_stream(&site).await;
 
-    site.until("grep -q machine/n1 n1/audit.log").await;
+    site.until("grep -q machine/n1 n1/audit.log; grep -q FORGED log/n1").await;
     assert_safe("audit log", &read(&site, "n1/audit.log"));
     assert_escaped("text log", &read(&site, "log/n1"));
     site.kill("n1");
     site.works("sed -i \"s/^format = 'text'/format = 'json'/\" n1.toml; rm log/n1");
     site.start("n1");
-    site.until(&script(&site, "leaseward config sync bad --no-wait; grep FORGED log/n1")).await;
+    site.until(&script(&site, "leaseward config sync logged --no-wait; grep FORGED log/n1")).await;
     site.kill("n1");
     let log = read(&site, "log/n1");
     assert_escaped("JSON log", &log);
