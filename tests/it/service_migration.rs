@@ -156,8 +156,7 @@ async fn failed_check_or_activate_is_deactivated_and_moves_the_service() {
     let hosts = fixture.host_tokens();
     fixture.write("check-a", "echo stalled; exit 1");
     let token = fixture.active_on("b", 0).await;
-    fixture.until("service history queue", "health check failed: sh: exit 1").await;
-    fixture.until("explain service/queue", "health check failed: sh: exit 1; output: stalled").await;
+    fixture.until("service history queue", "health check failed: sh: exit 1; output: stalled").await;
     fixture.write("activate-a", "sleep 0.1; exit 3");
     let error = fixture.run("service move queue --to a").unwrap_err();
     assert!(error.contains("LW0380") && error.contains("activate failed: sh: exit 3"), "{error}");
@@ -250,10 +249,11 @@ async fn example_runs_in_a_secure_cluster_that_audits_writes_and_hides_secrets()
     site.fails("leaseward service apply -f leak.toml", "LW0380");
     site.until("leaseward status | grep 'service leak is not active'").await;
     site.works("leaseward token create viewer --role viewer >viewer.token");
-    for read in ["service ls", "service get leak", "service history leak", "events --for service/leak"] {
+    for read in ["service ls", "service get leak", "service history leak"] {
         assert!(site.works(&format!("leaseward {read} -o json")).contains("hunter2"), "{read}");
         assert!(!site.works(&format!("leaseward {read} -o json --token-file viewer.token")).contains("hunter2"));
     }
+    assert!(!site.works("leaseward events --for service/leak -o json").contains("hunter2"));
     for write in ["apply -f queue.toml", "move queue --to app-1", "rm queue"] {
         site.fails(&format!("leaseward service {write} --token-file viewer.token"), "LW0403");
     }

@@ -16,7 +16,7 @@ async fn a_password_reaches_no_event_log_notification_or_export() {
 
     // No tmpfs accepts this option, and none looks up its source.
     let mount = "type = 'tmpfs', device = '//ann:hunter2@nas/a', options = ['password=hunter2']";
-    let failing = "['sh', '-c', 'echo denied for $0; exit 3', 'hunter2']";
+    let failing = "['/bin/sh', '-c', 'echo denied for $0; exit 3', 'hunter2']";
     for (name, keys) in [
         ("disk", format!("grace = '1m'\nmounts = [{{ at = {:?}, {mount} }}]", site.path("at"))),
         ("hook", format!("hooks.pre_start.command = {failing}")),
@@ -34,6 +34,6 @@ async fn a_password_reaches_no_event_log_notification_or_export() {
         "leaseward export --to git; leaseward diff -f git; leaseward events -o json
         cat received log/n1 git/*/*; find . -name audit.log -exec cat {} +",
     );
-    assert!(passed_on.contains("pre_start: sh: exit 3") && !passed_on.contains("hunter2"), "{passed_on}");
+    assert!(passed_on.contains("pre_start: /bin/sh: exit 3") && !passed_on.contains("hunter2"), "{passed_on}");
     site.works("leaseward explain server/hook | grep 'denied for'; leaseward explain server/check | grep 'denied for'");
 }

@@ -38,7 +38,7 @@ use crate::limits::{
 };
 use crate::model::{Compacted, Duration, EventList, Snapshot, Time, Wide};
 use crate::response::{At, Fault};
-use crate::view::describe::describe_in;
+use crate::view::describe::describe_without_output;
 use crate::{problem, suggest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -234,7 +234,7 @@ async fn list(
             let list = EventList {
                 revision: revision.into(),
                 compacted,
-                items: items.into_iter().map(|event| describe_in(&state, event)).collect(),
+                items: items.into_iter().map(|event| describe_without_output(&state, event)).collect(),
             };
             return Ok(At(state.revision(), Json(list)));
         }
@@ -367,7 +367,7 @@ impl EventStream {
             Ok((items, revision)) => {
                 for (i, recorded) in items.iter().enumerate() {
                     let is_last = items.get(i + 1).is_none_or(|next| next.revision != recorded.revision);
-                    let line = line("change", &describe_in(state, recorded));
+                    let line = line("change", &describe_without_output(state, recorded));
                     // Only a revision's last event has an ID, so a client never resumes in the middle of a revision.
                     self.waiting.push_back(if is_last { line.id(recorded.revision.to_string()) } else { line });
                 }

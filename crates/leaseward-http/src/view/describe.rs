@@ -104,14 +104,18 @@ pub(crate) fn describe_with_reason(state: &State, recorded: &RecordedEvent) -> E
     event
 }
 
-/// As [`describe_with_reason`], with the principal of an administrative write. It has no output of a hook for any role,
-/// because programs pass events on. `explain` shows that output.
+/// As [`describe_with_reason`], with the principal of an administrative write.
 pub(crate) fn describe_in(state: &State, recorded: &RecordedEvent) -> EventRecord {
-    let mut event = redacted(describe_with_reason(state, recorded), public_reason);
+    let mut event = describe_with_reason(state, recorded);
     if let Some(principal) = state.principal_at(recorded.revision) {
         event.data["principal"] = principal.to_string().into();
     }
     event
+}
+
+/// As [`describe_in`], without the output of hooks, which programs would pass on. An object's history has that output.
+pub(crate) fn describe_without_output(state: &State, recorded: &RecordedEvent) -> EventRecord {
+    redacted(describe_in(state, recorded), public_reason)
 }
 
 fn owner(owner: &Owner) -> String {
