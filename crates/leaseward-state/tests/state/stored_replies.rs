@@ -7,7 +7,8 @@ use leaseward_state::{ClusterMillis, Command, Entry, Request, RequestKey, Revisi
 /// Applies a request under a key, and returns the revision of its reply: its own, unless it is a retry.
 fn apply_with_key(state: &mut State, key: u64, named: bool) -> (Revision, bool) {
     let revision = state.revision().next();
-    let command = Command::OpenSession { name: "x".into(), ttl_ms: 1 };
+    // The command must succeed, because the reply to a refused one is always short-lived.
+    let command = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) };
     let request = Request { key: Some(RequestKey { client: 1, sequence: key }), named, command };
     let entry = Entry { revision, term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request };
     let reply_revision = state.apply(&entry).revision;
