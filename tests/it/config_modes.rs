@@ -62,9 +62,9 @@ async fn files_of_a_private_directory_stay_private_from_every_source() {
     ));
     assert_eq!(["app/a", "app/b"].map(mode), ["644", "600"]);
     site.works(&format!("leaseward config policy app drift=adopt; echo secret >{LIVE}/a"));
-    site.until("leaseward config monitor app | grep 'not adopted.*chmod o-r'").await;
+    site.until("leaseward config monitor app | grep 'not adopted.*chmod go-rwx'").await;
     site.fails("leaseward config publish app --from-member n1", "chmod go-rwx");
-    site.works(&format!("chmod o-r {LIVE}/a"));
+    site.works(&format!("chmod go-rwx {LIVE}/a"));
     site.until("leaseward config get app a | grep secret").await;
 }
 
@@ -78,7 +78,7 @@ async fn set_reaches_no_further_reader_by_accident() {
     site.works("leaseward config policy app overlays=true; leaseward config publish app --from src --exclude '!.git'");
     site.until("leaseward status -o json | grep config_exposed").await;
     site.works("leaseward token create low --role viewer >low");
-    site.fails("LEASEWARD_TOKEN=$(cat low) leaseward config get app .git/config", "LW0403");
+    site.fails("leaseward --token-file low config get app .git/config", "LW0403");
 
     site.works("mkdir -p specs/sets; echo 'drift = \"repair\"' >specs/sets/app.toml");
     for command in ["config policy app overlays=false", "apply -f specs --dry-run"] {

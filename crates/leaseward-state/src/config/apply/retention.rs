@@ -31,10 +31,13 @@ pub(super) fn prune_versions(state: &mut State, name: &SetName, set: &mut Config
     }
 }
 
-/// Returns the newest version of each of the last `keep_versions` contents, without those that were rolled back.
+/// Returns the newest version of each of the last `keep_versions` contents, without those that were or may yet be
+/// rolled back.
 fn distinct_versions(set: &ConfigSet) -> impl Iterator<Item = u64> {
     let mut seen = BTreeSet::new();
-    let good = set.versions.values().rev().filter(|version| !set.bad.contains_key(&version.number));
+    let pending = set.rollout.as_ref().map(|rollout| rollout.version);
+    let good =
+        set.versions.values().rev().filter(move |it| !set.bad.contains_key(&it.number) && Some(it.number) != pending);
     good.filter(move |it| seen.insert(it.manifest)).take(set.spec.keep_versions as usize).map(|it| it.number)
 }
 

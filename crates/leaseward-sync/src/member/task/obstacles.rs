@@ -18,6 +18,8 @@ use crate::fs::times;
 use crate::install::tree::Drift;
 use crate::limits::WORK_FILE_ABANDONED_AFTER;
 use crate::member::WantedSet;
+use crate::scan::modes::private_mode;
+use crate::scan::top::mode_within;
 use crate::work_files::{is_package_manager_busy, is_work_file};
 
 impl SetTask {
@@ -68,7 +70,7 @@ fn unfinished_edit(target: &Path, live: &Manifest, paths: &[String], rule: Drift
 /// Describes a drifted path that every user could write, or newly read, if it were published.
 fn exposure(target: &Path, live: &Manifest, paths: &[String]) -> Option<String> {
     let mode_at = |path: &Path| target.join(path).symlink_metadata().ok().filter(|found| !found.is_symlink());
-    let is_top_private = target.metadata().is_ok_and(|top| top.mode() & 0o001 == 0);
+    let top_mode = private_mode(target).unwrap_or(0o777);
     paths.iter().filter(|path| !path.is_empty()).find_map(|path| {
         let found = mode_at(path.as_ref())?;
         if let Some(repository) = repository_of(path).filter(|repository| live.entry(repository).is_none()) {
@@ -85,12 +87,13 @@ fn exposure(target: &Path, live: &Manifest, paths: &[String]) -> Option<String> 
         if gained & 0o002 != 0 {
             return Some(format!("every user may write to {path}; run `chmod o-w` on it"));
         }
-        let mut above = Path::new(path).ancestors().skip(1).filter(|parent| !parent.is_empty());
-        let is_reachable = above.all(|parent| mode_at(parent).is_some_and(|parent| parent.mode() & 0o001 != 0));
-        (is_top_private && found.is_file() && found.mode() & 0o004 != 0 && is_reachable).then(|| {
+        let above = Path::new(path).ancestors().skip(1).filter(|parent| !parent.is_empty());
+        let readable = above
+            .fold(found.mode() & 0o044, |mode, parent| mode_within(mode, mode_at(parent).map_or(0, |it| it.mode())));
+        (found.is_file() && mode_within(readable, top_mode) != readable).then(|| {
             format!(
-                "only the mode of the set's directory keeps {path} private; run `chmod o-r` on the file, or `chmod \
-                 o+x` on the directory"
+                "only the mode of the set's directory keeps {path} private; run `chmod go-rwx` on the file, or \
+                 `chmod 755` on the directory"
             )
         })
     })
