@@ -77,7 +77,8 @@ async fn upgrade_names_the_readers_that_it_restricts_and_locks_out_no_agent() {
     lab.leader().await;
     let [admin, viewer] = ["admin", "viewer"].map(|name| lab.dir().join(name).display().to_string());
     let run = |lab: &Lab, token: &str, command: &str| {
-        lab.run(&Vec::from_iter(["--token-file", token].into_iter().chain(command.split(' ')))).1
+        let (_, out, errors) = lab.run(&Vec::from_iter(["--token-file", token].into_iter().chain(command.split(' '))));
+        out + &errors
     };
     lab.works(&["token", "create", "admin", "--role", "admin", "--to", &admin]);
     run(&lab, &admin, &format!("token create eye --role viewer --to {viewer}"));
