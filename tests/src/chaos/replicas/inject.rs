@@ -216,7 +216,12 @@ impl<'a> Injector<'a> {
         println!("           promote {machine} by hand");
         self.manually_promoted = Some(machine);
         let [promote, write] = match self.testbed.is_redis() {
-            true => ["replicaof no one", "eval \"redis.call('set', 'trial', ('x'):rep(2e6))\" 0"],
+            true => [
+                "replicaof no one",
+                "config set min-replicas-to-write 0; export REDISCLI_AUTH=secret; \
+                 redis-cli eval \"redis.call('set', 'trial', ('x'):rep(2e6))\" 0; \
+                 redis-cli config set min-replicas-to-write 1",
+            ],
             false => ["select pg_promote()", &format!("set synchronous_commit = local; {}", bulk_rows(5_000))],
         };
         self.testbed.query(machine, promote)?;
