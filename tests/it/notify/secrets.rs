@@ -10,7 +10,7 @@ async fn a_password_reaches_no_event_log_notification_or_export() {
     site.works("echo 200 >status; mkdir at");
     let hook = Listener::start(&site, WEBHOOK).await;
     for format in ["json", "slack", "alertmanager"] {
-        let spec = format!("url = 'http://127.0.0.1:{}/hunter2'\nformat = '{format}'", hook.port);
+        let spec = format!("url = 'http://127.0.0.1:{}'\nsecret = 'hunter2'\nformat = '{format}'", hook.port);
         apply(&site, "notify", format, &spec);
     }
 
