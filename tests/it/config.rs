@@ -500,6 +500,10 @@ async fn long_offline_member_rejoins_and_a_lost_one_is_replaced() {
     let connected = async |lab: &Lab| lab.status().await?["machines"]["connected"].as_u64();
     lab.until("m1 is away", connected, 2).await;
     for version in 2..=12 {
+        if version == 12 {
+            // A connected member that lags would keep its own version too.
+            lab.works(&["wait", "config/app=synced", "--timeout", "60s"]);
+        }
         assert_eq!(published(&lab, "app", &[("a", &version.to_string()), ("b", "b")]), version);
     }
     // Its own version is no longer kept anywhere.

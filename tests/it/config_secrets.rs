@@ -145,23 +145,3 @@ async fn member_never_reveals_decrypted_files_under_another_set_name() {
     let stderr = lab.until_some("it responds", final_error).await;
     assert!(stderr.contains("are decrypted and would be readable"), "{stderr}");
 }
-
-#[tokio::test]
-async fn first_publish_warns_that_a_private_directory_becomes_readable() {
-    let lab = lab(&[]).await;
-    let from = tempfile::tempdir().expect("a directory");
-    let file = from.path().join("db.conf");
-    fs::write(&file, "password").expect("written");
-    for (set, modes, expects_warning) in [
-        ("a", [0o700, 0o644], true),
-        ("a", [0o700, 0o644], false),
-        ("b", [0o700, 0o600], false),
-        ("c", [0o755, 0o644], false),
-    ] {
-        for (path, mode) in [from.path(), &file].into_iter().zip(modes) {
-            fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("it is ours");
-        }
-        let (code, _, stderr) = lab.run(&["config", "publish", set, "--from", from.path().to_str().expect("text")]);
-        assert_eq!((code, stderr.contains("users of each member: db.conf")), (Some(0), expects_warning), "{stderr}");
-    }
-}

@@ -8,6 +8,7 @@ use leaseward_state::policy::Pause;
 use leaseward_state::server::{ServerSpec, Wanted};
 use leaseward_state::{Command, Reply};
 
+use crate::revision::label;
 use crate::run::{add_address, relate};
 use crate::world::{World, machine, machines, server};
 
@@ -118,16 +119,16 @@ fn new_member_pulls_the_group_only_to_a_machine_that_suits_all() {
     let mut world = stack();
     world.server("gpu", |spec| {
         relate(spec, &["vip"], Some("db"));
-        spec.labels.insert("gpu".into(), "yes".into());
+        spec.labels.insert("zone".into(), "gpu".into());
     });
     assert_eq!(world.converge(), "");
-    world.machine_with("m2", |profile| profile.labels = [("gpu".into(), "yes".into())].into());
+    label(&mut world, "m2", "gpu");
     assert_eq!(world.converge(), format!("{TO_M2} +gpu@m2"));
     let elsewhere = |spec: &mut ServerSpec| {
         relate(spec, &[], Some("db"));
         spec.candidates = machines(&["m3"]);
     };
-    assert!(world.misfit("log", elsewhere).unwrap().contains("m3: label gpu=yes is required"));
+    assert!(world.misfit("log", elsewhere).unwrap().contains("m3: label zone=gpu is required"));
 }
 
 #[test]
