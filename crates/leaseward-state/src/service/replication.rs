@@ -231,7 +231,9 @@ impl Replication {
     pub fn missing(&self) -> impl Iterator<Item = (&ServerName, &ReplicaRecord)> {
         let needed = self.needed();
         // Only a replica that ran and kept up until the end stands in for the primary.
-        let recent = self.reached_earlier.filter(|_| !SafetyRule::LagLimit.is_disabled());
+        // The primary's first report is the floor, so that rule's mutant must drop this limit too.
+        let is_disabled = SafetyRule::LagLimit.is_disabled() || SafetyRule::PositionFloor.is_disabled();
+        let recent = self.reached_earlier.filter(|_| !is_disabled);
         let is_current = |replica: &ReplicaRecord| {
             replica.may_have_data
                 && !replica.is_stale
