@@ -75,7 +75,10 @@ async fn symlink_is_released_even_after_a_kill() {
 
 /// Returns a site with the agent `test:agent`, which records each action and runs the script of that name.
 async fn scripted_agent() -> Site {
-    let site = site().await;
+    with_scripted_agent(site().await)
+}
+
+fn with_scripted_agent(site: Site) -> Site {
     let record = "echo $1 $OCF_RESOURCE_INSTANCE $OCF_RESKEY_CRM_meta_timeout $OCF_RESKEY_CRM_meta_interval >>calls";
     write(&site, "agent", &format!("#!/bin/sh\n{record}\n. ./$1"));
     site.works("install -D agent resource.d/test/agent");
@@ -145,10 +148,12 @@ async fn a_resource_that_survives_a_reboot_stays_on_record_until_it_is_stopped()
 
 #[tokio::test]
 async fn a_record_outlives_a_run_directory_that_a_reboot_empties() {
-    let mut site = scripted_agent().await;
-    site.kill("n1");
+    let mut site = with_scripted_agent(Site::new());
+    let flags = site.flags("n1");
+    site.works(&format!("leaseward init {flags}"));
     site.works(r#"printf '[machine]\nrun_dir = "%s/tmpfs"\n' $PWD >>n1.toml"#);
     site.start("n1");
+    site.until("leaseward machine get n1").await;
     apply(&site, "s", SCRIPTED);
 
     // An upgrade moves the record from where an earlier release kept it, and leaves the resource alone.
@@ -156,6 +161,7 @@ async fn a_record_outlives_a_run_directory_that_a_reboot_empties() {
     site.works("mv n1/agent/run/s.ocf tmpfs; rm tmpfs/durable");
     site.start("n1");
     site.until("test -e n1/agent/run/s.ocf && test ! -e tmpfs/s.ocf").await;
+    site.until("leaseward server exec s -- true").await;
     site.works("! grep ^stop calls && cp n1/agent/run/s.ocf saved && leaseward server stop s");
     site.works("test ! -e n1/agent/run/s.ocf");
 
