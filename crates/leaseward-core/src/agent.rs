@@ -49,6 +49,7 @@ use crate::error::{Error, Result};
 use crate::limits::REPORTS_WAITING_MAX;
 use crate::machine::handle::Requests;
 use crate::machine::reporter::Reporter;
+use crate::machine::resume::resume;
 use crate::machine::{AgentContext, update_profile};
 use crate::server::agent::actions::Actions;
 use crate::server::agent::grants::sweep;
@@ -386,12 +387,8 @@ impl Agent {
         if let Some(saved) = &previous
             && let Some(incarnation) = saved.incarnation()
             && saved.ttl_ms > 0
-            && let resuming = session::resume(
-                &self.client,
-                saved.session(),
-                saved.safe_ttl(self.config.ttl),
-                KeeperOptions::default(),
-            )
+            && let resuming =
+                resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), KeeperOptions::default())
             && let Some(keeper) = self.own_node.log_outage(self.config.ttl, resuming).await
         {
             info!(

@@ -3,6 +3,7 @@
 pub(crate) mod handle;
 pub mod readiness;
 pub(crate) mod reporter;
+pub(crate) mod resume;
 mod settings;
 
 use std::time::Duration;

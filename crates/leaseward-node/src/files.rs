@@ -27,7 +27,7 @@ pub(crate) use crate::os::lock::{lock, open_lock};
 pub(crate) use crate::os::output::with_output;
 use crate::os::process::ProcessId;
 use crate::os::stall;
-use crate::shim::protocol::Order;
+use crate::shim::protocol::{Order, Work};
 
 /// The link in a run directory to a directory that survives a reboot. Without it, the run directory must do so itself.
 pub const DURABLE_LINK: &str = "durable";
@@ -112,6 +112,14 @@ impl Files {
     /// Returns the files of one attempt of a timer.
     pub(crate) fn of_job(dir: &Path, lease: &str, token: FencingToken) -> Self {
         Self::new(dir, &format!("{}-{}", token.0, lease.replace('/', "%")))
+    }
+
+    /// Returns the files through which a later agent finds a run, if it outlives its starter.
+    pub(crate) fn of_order(order: &Order) -> Option<Self> {
+        match &order.work {
+            Work::Server { run_dir, .. } => Some(Self::new(run_dir, &order.server)),
+            _ => order.job.as_ref().map(|job| Self::of_job(&job.dir, &order.lease, order.token)),
+        }
     }
 
     /// Returns the name of the files without their suffixes.

@@ -9,9 +9,9 @@ pub(crate) mod apply;
 use std::fmt;
 use std::sync::Arc;
 
+use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
-use crate::kv::audit::KeyWrites;
 use crate::name::{MachineName, TokenName};
 use crate::table::Table;
 use crate::token::{Revision, UnixMillis};
@@ -97,4 +97,55 @@ pub(crate) struct AuditLog {
     records: Table<Revision, Arc<AuditRecord>>,
     /// Derived from `records`.
     pub(crate) key_writes: KeyWrites,
+}
+
+pub(crate) const PUT_KEY: &str = "put_key";
+pub(crate) const DELETE_KEY: &str = "delete_key";
+pub(crate) const DELETE_PREFIX: &str = "delete_prefix";
+pub(crate) const DELETE_RANGE: &str = "delete_range";
+
+/// A minute, a principal and an action.
+pub(crate) type Group = (u64, Principal, &'static str);
+
+pub(crate) fn group(at: UnixMillis, principal: &Principal, action: &'static str) -> Group {
+    (at.0 / 60_000, principal.clone(), action)
+}
+
+/// An index of the audit records that are about keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct KeyWrites {
+    revisions: OrdSet<Revision>,
+    pub(crate) objects: OrdSet<(Group, String, Revision)>,
+}
+
+impl KeyWrites {
+    fn entries(record: &AuditRecord) -> impl Iterator<Item = (Group, String, Revision)> {
+        record.actions.iter().filter_map(|done| {
+            let action =
+                [PUT_KEY, DELETE_KEY, DELETE_PREFIX, DELETE_RANGE].into_iter().find(|it| *it == done.action)?;
+            Some((group(record.at, &record.principal, action), done.object.clone(), record.revision))
+        })
+    }
+
+    pub(crate) fn add(&mut self, record: &AuditRecord) {
+        for entry in Self::entries(record) {
+            self.revisions.insert(record.revision);
+            self.objects.insert(entry);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, record: &AuditRecord) {
+        self.revisions.remove(&record.revision);
+        Self::entries(record).for_each(|entry| _ = self.objects.remove(&entry));
+    }
+
+    /// Returns the oldest record, if there are more than `count`.
+    pub(crate) fn oldest_beyond(&self, count: usize) -> Option<Revision> {
+        self.revisions.get_min().copied().filter(|_| self.revisions.len() > count)
+    }
+
+    pub(crate) fn objects_of<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = &'a str> {
+        let later = self.objects.range((group.clone(), String::new(), Revision(0))..);
+        later.map_while(move |(other, object, _)| (other == group).then_some(object.as_str()))
+    }
 }

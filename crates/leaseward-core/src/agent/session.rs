@@ -1,24 +1,21 @@
-//! Resumes or opens a machine's session, retrying until the cluster responds.
+//! Opens a machine's session, retrying until the cluster responds.
 //!
 //! Invariant (rule R1): validity counts from the first attempt. An unanswered request may have opened the session, and
 //! a retry then returns that same session.
 
 use std::time::Duration;
 
-use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_state::command::OpenMachine;
-use leaseward_state::{Command, Reply, Revision, SessionId};
+use leaseward_state::{Command, Reply, SessionId};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use super::identity::identify;
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::{Keeper, KeeperOptions};
 use crate::client::negotiate::unexpected;
 use crate::error::Error;
 use crate::last_warning::LastWarning;
-use crate::limits::resume_timeout;
 
 /// The first and the longest pause between attempts. The pause grows because each attempt is a log entry, and a machine
 /// whose name is taken retries indefinitely.
@@ -30,26 +27,6 @@ const UNREACHABLE_WARNED_AFTER: Duration = Duration::from_secs(5);
 
 /// How often a refused agent repeats its identification, which keeps the warning in the cluster's status.
 const IDENTIFY_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Renews a saved session, relying on `ttl`. Returns `None` if it has ended, and retries while there is no answer.
-pub(crate) async fn resume(
-    client: &Client,
-    session: SessionId,
-    ttl: Duration,
-    options: KeeperOptions,
-) -> Option<Keeper> {
-    loop {
-        let sent = Moment::now();
-        if let Ok(Some(responses)) = client
-            .renew(vec![Renewal { session, known: Revision(0) }], resume_timeout(ttl).max(client.allowance()))
-            .await
-        {
-            let is_alive = matches!(responses.first(), Some(Renewed::Alive { .. }));
-            return is_alive.then(|| Keeper::start_with(options, client.clone(), session, ttl, sent));
-        }
-        sleep(RETRY_AFTER / 2).await;
-    }
-}
 
 /// Opens the session of this run of the agent. Returns it with the moment from which its validity counts. After each
 /// attempt, `refused` is called with whether the cluster refused it; an outage is not a refusal.
@@ -100,6 +77,7 @@ pub(crate) async fn open(
 
 #[cfg(test)]
 mod tests {
+    use leaseward_state::Revision;
     use std::sync::{Arc, Mutex};
 
     use leaseward_raft::net::listener::{self, Serve};
@@ -112,6 +90,7 @@ mod tests {
 
     use super::*;
     use crate::client::clock::Validity;
+    use crate::client::keepalive::Keeper;
 
     const TTL: Duration = Duration::from_secs(10);
 

@@ -22,10 +22,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::sessions::Sessions;
-use crate::agent::session::resume;
 use crate::client::Client;
 use crate::client::keepalive::KeeperOptions;
 use crate::client::negotiate::Negotiator;
+use crate::machine::resume::resume;
 use crate::machine::{AgentConfig, AgentContext};
 use crate::timer::attempt::{Assignment, Ending};
 use crate::timer::worker::{self, Executor, POLL_TIMEOUT};

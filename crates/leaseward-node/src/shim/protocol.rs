@@ -13,7 +13,6 @@ use leaseward_state::server::{Exit, ServerSpec};
 use leaseward_state::token::FencingToken;
 use serde::{Deserialize, Serialize};
 
-use crate::files::Files;
 use crate::os::clock::BootInstant;
 use crate::os::process::ProcessId;
 use crate::unit::run::UnitRun;
@@ -53,14 +52,6 @@ impl Order {
             Work::Server { spec, .. } | Work::Captured { spec, .. } => spec.stop_grace_ms,
             Work::Command => self.command_grace_ms.unwrap_or(0),
         })
-    }
-
-    /// Returns the files through which a later agent finds the run, if it outlives its starter.
-    pub(crate) fn files(&self) -> Option<Files> {
-        match &self.work {
-            Work::Server { run_dir, .. } => Some(Files::new(run_dir, &self.server)),
-            _ => self.job.as_ref().map(|job| Files::of_job(&job.dir, &self.lease, self.token)),
-        }
     }
 
     /// Returns the systemd unit that the server is, if it is one.

@@ -58,7 +58,7 @@ impl Shim {
 
         // Fork the log writer before the namespace is created, so that it stays outside and survives the server.
         let mut job = Job::from_order(&order, command_line)?;
-        let (files, is_server) = (order.files(), matches!(order.work, Work::Server { .. }));
+        let (files, is_server) = (Files::of_order(&order), matches!(order.work, Work::Server { .. }));
         let stop_grace = if files.is_some() { order.stop_grace() } else { DEADLINE_AHEAD_MAX };
         if !matches!(order.work, Work::Command) {
             let _ = rustix::process::setsid();

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{Action, AuditLog, AuditRecord, Principal};
+use super::{Action, AuditLog, AuditRecord, KeyWrites, Principal};
 use crate::command::Command;
 use crate::command::named::is_key_traffic;
 use crate::feature::SAFE_DEFAULTS;
-use crate::kv::audit::KeyWrites;
 use crate::limits::EVENT_HISTORY_MAX;
 use crate::record::stored::stored;
 use crate::server::Wanted;

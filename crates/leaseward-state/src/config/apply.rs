@@ -12,7 +12,7 @@ use std::sync::Arc;
 use self::retention::prune_versions;
 use self::rollout::{begin_rollout, pin_set, store_set};
 use super::{Config, MemberSync, SyncState, Version};
-use crate::command::{Outcome, PublishSet, Reply};
+use crate::command::{Command, Outcome, PublishSet, Reply};
 use crate::config::extension::SetExtension;
 use crate::config::inputs::rights::prune_rights;
 use crate::config::render_inputs::{RenderInputs, ReportContext};
@@ -307,4 +307,28 @@ fn check_programs(state: &State) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+impl Command {
+    /// Returns the policies and pins in this command, except those of sets that it also removes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn set_changes(&self) -> Vec<&Self> {
+        match self {
+            Self::PutSet { .. } | Self::PinSet { .. } => vec![self],
+            Self::As { command, .. } | Self::Authorized { command, .. } | Self::Extended { put: command, .. } => {
+                command.set_changes()
+            }
+            Self::Atomic { commands, .. } => {
+                let is_removed = |change: &Self| {
+                    let (Self::PutSet { set: changed, .. } | Self::PinSet { set: changed, .. }) = change else {
+                        return false;
+                    };
+                    commands.iter().any(|other| matches!(other, Self::RemoveSet { set } if set == changed))
+                };
+                commands.iter().flat_map(Self::set_changes).filter(|change| !is_removed(change)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
 }

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::Digest;
-use crate::command::Command;
 use crate::config::delta::InlineDelta;
 use crate::name::SetName;
 
@@ -22,28 +21,4 @@ pub struct PublishSet {
     pub bytes: u64,
     /// The delta from the newest version, if small. Without it, a quorum of voters holds every blob.
     pub delta: Option<InlineDelta>,
-}
-
-impl Command {
-    /// Returns the policies and pins in this command, except those of sets that it also removes.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn set_changes(&self) -> Vec<&Self> {
-        match self {
-            Self::PutSet { .. } | Self::PinSet { .. } => vec![self],
-            Self::As { command, .. } | Self::Authorized { command, .. } | Self::Extended { put: command, .. } => {
-                command.set_changes()
-            }
-            Self::Atomic { commands, .. } => {
-                let is_removed = |change: &Self| {
-                    let (Self::PutSet { set: changed, .. } | Self::PinSet { set: changed, .. }) = change else {
-                        return false;
-                    };
-                    commands.iter().any(|other| matches!(other, Self::RemoveSet { set } if set == changed))
-                };
-                commands.iter().flat_map(Self::set_changes).filter(|change| !is_removed(change)).collect()
-            }
-            _ => Vec::new(),
-        }
-    }
 }

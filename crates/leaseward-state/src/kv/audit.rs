@@ -9,14 +9,11 @@
 //! - The shortest prefix that a principal deletes in a minute is named.
 //! - Folding depends only on the stored records, so a node that has restarted folds as the others do.
 
-use imbl::OrdSet;
-
 use super::spec::{Bytes, KeyRange};
 use super::txn::Op;
 use crate::audit::apply::record_audit;
-use crate::audit::{Action, AuditRecord, Principal};
+use crate::audit::{Action, DELETE_KEY, DELETE_PREFIX, DELETE_RANGE, Group, KeyWrites, PUT_KEY, Principal, group};
 use crate::state::State;
-use crate::token::{Revision, UnixMillis};
 
 /// A longer key is cut, so that a client cannot make the records large.
 const KEY_BYTES_MAX: usize = 256;
@@ -27,74 +24,23 @@ pub(super) const NAMED_MAX: usize = 8;
 /// The object that stands for all further keys. It sorts before every named one.
 const FURTHER_KEYS: &str = "*";
 
-const PUT_KEY: &str = "put_key";
-const DELETE_KEY: &str = "delete_key";
-const DELETE_PREFIX: &str = "delete_prefix";
-const DELETE_RANGE: &str = "delete_range";
-
-/// A minute, a principal and an action.
-type Group = (u64, Principal, &'static str);
-
-fn group(at: UnixMillis, principal: &Principal, action: &'static str) -> Group {
-    (at.0 / 60_000, principal.clone(), action)
-}
-
-/// An index of the audit records that are about keys.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct KeyWrites {
-    revisions: OrdSet<Revision>,
-    objects: OrdSet<(Group, String, Revision)>,
-}
-
-impl KeyWrites {
-    fn entries(record: &AuditRecord) -> impl Iterator<Item = (Group, String, Revision)> {
-        record.actions.iter().filter_map(|done| {
-            let action =
-                [PUT_KEY, DELETE_KEY, DELETE_PREFIX, DELETE_RANGE].into_iter().find(|it| *it == done.action)?;
-            Some((group(record.at, &record.principal, action), done.object.clone(), record.revision))
-        })
+/// Returns the object to record for a write, unless the log covers it already.
+fn fold(recorded: &KeyWrites, group: &Group, write: &Write) -> Option<String> {
+    let is_prefix = write.action == DELETE_PREFIX;
+    let mut recorded = recorded.objects_of(group).peekable();
+    let is_full = recorded.next_if_eq(&FURTHER_KEYS).is_some();
+    if is_full && !is_prefix {
+        return None;
     }
 
-    pub(crate) fn add(&mut self, record: &AuditRecord) {
-        for entry in Self::entries(record) {
-            self.revisions.insert(record.revision);
-            self.objects.insert(entry);
-        }
-    }
-
-    pub(crate) fn remove(&mut self, record: &AuditRecord) {
-        self.revisions.remove(&record.revision);
-        Self::entries(record).for_each(|entry| _ = self.objects.remove(&entry));
-    }
-
-    /// Returns the oldest record, if there are more than `count`.
-    pub(crate) fn oldest_beyond(&self, count: usize) -> Option<Revision> {
-        self.revisions.get_min().copied().filter(|_| self.revisions.len() > count)
-    }
-
-    fn objects_of<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = &'a str> {
-        let later = self.objects.range((group.clone(), String::new(), Revision(0))..);
-        later.map_while(move |(other, object, _)| (other == group).then_some(object.as_str()))
-    }
-
-    /// Returns the object to record for a write, unless the log covers it already.
-    fn fold(&self, group: &Group, write: &Write) -> Option<String> {
-        let is_prefix = write.action == DELETE_PREFIX;
-        let mut recorded = self.objects_of(group).peekable();
-        let is_full = recorded.next_if_eq(&FURTHER_KEYS).is_some();
-        if is_full && !is_prefix {
-            return None;
-        }
-
-        // The HTTP API's writes are not folded, so a group can be large.
-        let (object, named) = (write.object(), Vec::from_iter(recorded.take(NAMED_MAX + KEY_BYTES_MAX)));
-        if named.contains(&object.as_str()) {
-            None
-        } else if named.len() < NAMED_MAX || is_prefix && named.iter().all(|other| object.len() < other.len()) {
-            Some(object)
-        } else {
-            (!is_full).then(|| FURTHER_KEYS.to_owned())
-        }
+    // The HTTP API's writes are not folded, so a group can be large.
+    let (object, named) = (write.object(), Vec::from_iter(recorded.take(NAMED_MAX + KEY_BYTES_MAX)));
+    if named.contains(&object.as_str()) {
+        None
+    } else if named.len() < NAMED_MAX || is_prefix && named.iter().all(|other| object.len() < other.len()) {
+        Some(object)
+    } else {
+        (!is_full).then(|| FURTHER_KEYS.to_owned())
     }
 }
 
@@ -147,7 +93,7 @@ pub(super) fn record_folded(state: &mut State, principal: &Principal, writes: &[
     let mut actions = Vec::new();
     for write in writes {
         let group = group(state.now(), principal, write.action);
-        let Some(object) = state.audit.key_writes.fold(&group, write) else { continue };
+        let Some(object) = fold(&state.audit.key_writes, &group, write) else { continue };
         // The next write of the transaction must see this one.
         let revision = state.revision();
         state.audit.key_writes.objects.insert((group, object.clone(), revision));

@@ -24,7 +24,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::agent::resume::{SavedSession, SessionFile};
-use crate::agent::session;
 use crate::agent::ttl::TtlChange;
 use crate::client::Client;
 use crate::client::clock::Moment;
@@ -33,6 +32,7 @@ use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::last_warning::LastWarning;
 use crate::limits::REPORTS_WAITING_MAX;
+use crate::machine::resume::resume;
 use crate::remote::MANAGER_LABEL;
 use crate::remote::control::ControlConfig;
 use crate::remote::control::invoke::ScriptClient;
@@ -202,7 +202,7 @@ impl Manager {
         let options = KeeperOptions::control_script();
         let previous = self.file.load(&boot_id);
         if let Some(saved) = &previous {
-            let resume = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), options);
+            let resume = resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), options);
             // The wait is bounded, because the servers must be stopped if the cluster does not respond in time.
             if let Ok(Some(keeper)) = timeout(crate::limits::resume_timeout(self.config.ttl), resume).await {
                 info!(machine = %self.config.machine, session = %keeper.session(), "session resumed");

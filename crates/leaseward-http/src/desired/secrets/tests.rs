@@ -1,3 +1,5 @@
+//! Tests which values of a spec are hidden, and how placeholders are resolved.
+
 use super::*;
 
 const MARK: &str = "hunter2";
