@@ -12,7 +12,6 @@ use super::diff::letter;
 use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::escape::shell_word;
 use crate::output::printer::note;
 use crate::session::Session;
 
@@ -94,8 +93,7 @@ fn plan_lines(set: &str, version: u64, changes: &[FileDiff], policy: &SetPolicy)
     }
 
     let runs = |hook: &SetHookFile| {
-        let mut action = hook.action();
-        action.argv = hook.command.iter().map(shell_word).collect();
+        let action = hook.action();
         action.user.as_ref().map_or_else(|| action.to_string(), |user| format!("{action} (as {user})"))
     };
     if let Some(check) = &policy.check {
@@ -154,7 +152,7 @@ mod tests {
               M c
               D e
               A f
-            Check command on each member: nginx -t
+            Check command on each member: nginx
             Reload command on each member: restart of server web
             Rollout: canaries first: 1; stops at failure 1"#]]
         .assert_eq(&plan_lines("app", 42, &differences(&now, &next), &policy).join("\n"));
