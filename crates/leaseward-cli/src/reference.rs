@@ -87,8 +87,6 @@ fn sample(file: &str, table: &str) -> String {
         (_, "check" | "follow_check" | "standby_check" | "preference_check" | "reload") => {
             &format!("[{table}]\ncommand = ['/a']")
         }
-        // Any key of this table turns backups on.
-        (_, "backup") => "[backup]\nenabled = true",
         (_, "ocf") => "[ocf]\nagent = 'heartbeat:Dummy'",
         (_, "vips") => "[[vips]]\nip = '10.0.0.1'",
         (_, "remote") => "[[remote]]\nmachine = 'a'\ndestination = 'a'",
