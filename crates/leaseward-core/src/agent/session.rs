@@ -77,7 +77,6 @@ pub(crate) async fn open(
 
 #[cfg(test)]
 mod tests {
-    use leaseward_state::Revision;
     use std::sync::{Arc, Mutex};
 
     use leaseward_raft::net::listener::{self, Serve};
@@ -85,7 +84,7 @@ mod tests {
     use leaseward_raft::net::wire::{Hello, Outcome, RpcRequest, RpcResponse, Welcome};
     use leaseward_state::machine::MachineProfile;
     use leaseward_state::session::Incarnation;
-    use leaseward_state::{MachineName, Request};
+    use leaseward_state::{MachineName, Request, Revision};
     use tokio::net::TcpListener;
 
     use super::*;

@@ -95,7 +95,7 @@ fn convert(schema: &mut Value, definitions: &Value) {
 /// Describes the keys that accept more, or less, than their Rust types say.
 fn refine(key: &str, schema: &mut Value) {
     match key {
-        "quota" | "config_bytes_max" | "memory_mib" => {
+        "quota" | "config_bytes_max" | "key_history_bytes" | "max_lag" | "memory_mib" => {
             (schema["type"], schema["pattern"]) = (json!(["integer", "string"]), json!(SIZE));
         }
         "params" => schema["additionalProperties"]["type"] = json!(["string", "integer", "boolean"]),
