@@ -76,7 +76,7 @@ pub(crate) enum CertCommand {
         cert_ttl: Duration,
     },
     /// Finish the move to TLS: switch the machines over, wait until no caller uses plaintext, and then refuse it.
-    #[command(after_help = "Examples:\n  leaseward cert require")]
+    #[command(after_help = "Examples:\n  leaseward cert require\n  leaseward cert require --force")]
     Require {
         /// Do not wait for plaintext callers. They lose their leases, and their servers stop.
         #[arg(long)]
