@@ -4,9 +4,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::Hosts;
+use super::{Hosts, is_installed};
 use crate::postgres::Postgres;
 
 /// The name of the database's host.
@@ -26,8 +27,19 @@ pub struct Database {
 impl Hosts {
     /// Adds the database's host, after those of the agents and clients. Returns `None` if PostgreSQL cannot run here.
     pub(super) async fn add_database(&mut self) -> Option<()> {
+        if !is_installed("openssl") {
+            left_out!("openssl is not installed");
+            return None;
+        }
         let mut postgres = Postgres::new().await?;
         postgres.stop();
+
+        // Beyond loopback, the nodes require TLS. A self-signed certificate needs no setting on their side.
+        let create = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=database \
+                      -keyout data/server.key -out data/server.crt";
+        postgres.run("/bin/sh", &["-ec", create]);
+        postgres.configure("ssl = on");
+
         self.add_host(DATABASE);
         let address = SocketAddr::new(self.address(self.names.len() + self.clients.len()), postgres.port);
         postgres.configure(&format!("listen_addresses = '{}'", address.ip()));
