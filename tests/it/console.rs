@@ -106,7 +106,8 @@ on_both_backends!(diff_shows_links_and_final_newlines_but_no_private_or_removed_
 async fn diff_shows_links_and_final_newlines_but_no_private_or_removed_content(base: Plan) {
     let lab = Lab::start(Plan { machines: 0, ..base }).await;
     let dir = lab.dir().join("tree");
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.join("private")).expect("made");
+    fs::create_dir(&dir).expect("made");
+    fs::DirBuilder::new().mode(0o700).create(dir.join("private")).expect("made");
     let publish_dir = |files: &[(&str, &str)]| {
         files.iter().for_each(|(path, text)| fs::write(dir.join(path), text).expect("written"));
         lab.works(&["config", "publish", "app", "--from", dir.to_str().expect("text"), "--no-wait"]);
