@@ -19,7 +19,7 @@ async fn start_server(site: &Site, candidates: &[&str]) {
 /// Checks that the server has started once, and still runs.
 fn assert_undisturbed(site: &Site, machine: &str) {
     assert_eq!(site.works("cat starts"), machine);
-    assert_eq!(leaseward_node::live_shims(&site.path(machine).join("agent/run")).len(), 1);
+    assert_eq!(leaseward_machine::live_shims(&site.path(machine).join("agent/run")).len(), 1);
 }
 
 fn edit(site: &Site, machine: &str, from: &str, to: &str) {

@@ -3,7 +3,7 @@
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
 
-use leaseward_node::fence;
+use leaseward_machine::fence;
 use leaseward_state::server::FenceLevel;
 use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;

@@ -441,7 +441,7 @@ impl Lab {
     /// Returns the process ids of the living shims of a machine.
     #[must_use]
     pub fn shims(&self, machine: usize) -> Vec<u32> {
-        leaseward_node::live_shims(&self.run_dir(machine))
+        leaseward_machine::live_shims(&self.run_dir(machine))
     }
 
     /// Sends a signal to a voter.

@@ -198,7 +198,8 @@ impl Site {
 impl Drop for Site {
     fn drop(&mut self) {
         self.agents.values_mut().for_each(end_child);
-        let shims = self.ports.keys().flat_map(|name| leaseward_node::live_shims(&self.path(name).join("agent/run")));
+        let shims =
+            self.ports.keys().flat_map(|name| leaseward_machine::live_shims(&self.path(name).join("agent/run")));
         shims.for_each(|shim| signal(shim, Signal::KILL));
         if std::thread::panicking() {
             print_logs_of(&self.path("log"));

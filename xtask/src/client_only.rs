@@ -11,7 +11,7 @@ const BUILDS: [(&str, usize); 2] = [("--features=", 86), ("--features=config", 1
 const BANNED: &[&str] = &[
     "hyper",
     "leaseward-failover",
-    "leaseward-node",
+    "leaseward-machine",
     "leaseward-raft",
     "openraft",
     "prost",

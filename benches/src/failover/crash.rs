@@ -4,7 +4,7 @@
 //! The server first runs long enough for the spare shims to be replenished. A server that crashes within half a second
 //! of another start may wait 4 ms longer for a new shim.
 
-use leaseward_node::limits::SPARE_SHIMS;
+use leaseward_machine::limits::SPARE_SHIMS;
 use leaseward_tests::hosts::{HOSTS, Hosts};
 use leaseward_tests::signal;
 use leaseward_tests::stamps::boot_ns;

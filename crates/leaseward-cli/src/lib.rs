@@ -72,9 +72,9 @@ fn start() -> ExitCode {
     // Dispatch the shim first: it must stay single-threaded, without the CLI's runtime.
     let mut raw = std::env::args_os().skip(1);
     match raw.next() {
-        Some(first) if first == "shim" => return leaseward_node::shim::main(raw.collect::<Vec<OsString>>()),
-        Some(first) if first == leaseward_node::doctor::attack::WORD => {
-            return leaseward_node::doctor::attack::main(raw.collect());
+        Some(first) if first == "shim" => return leaseward_machine::shim::main(raw.collect::<Vec<OsString>>()),
+        Some(first) if first == leaseward_machine::doctor::attack::WORD => {
+            return leaseward_machine::doctor::attack::main(raw.collect());
         }
         Some(first) if first == leaseward_sync::member::template::WORD => {
             return leaseward_sync::member::template::main();

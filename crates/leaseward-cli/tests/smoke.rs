@@ -150,7 +150,7 @@ mod timed {
     fn server_ends_on_a_lost_machine_before_it_starts_on_the_next() {
         let cluster = TestCluster::start();
         // Without namespaces, a server needs the same settings as that of the demo.
-        let is_unfenced = leaseward_node::fence::namespaces_forbidden().is_some();
+        let is_unfenced = leaseward_machine::fence::namespaces_forbidden().is_some();
         let fence = if is_unfenced { "requires_fence = 'F0'\ngrace = '2s'" } else { "" };
         // An instance holds a file lock for as long as it lives, so the next one can tell whether they overlap.
         let dir = cluster.data("");

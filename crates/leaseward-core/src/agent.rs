@@ -25,7 +25,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::{Adopted, NodeConfig, NodeEvent, Supervisor, boot_id, fence};
+use leaseward_machine::{Adopted, Supervisor, SupervisorConfig, SupervisorEvent, boot_id, fence};
 use leaseward_os::internal::{TaskSet, spawn, spawn_blocking};
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::{OpenMachine, ServerReport};
@@ -94,7 +94,7 @@ pub struct Agent {
     file: SessionFile,
     own_node: OwnNode,
     supervisor: Supervisor,
-    events: mpsc::Receiver<NodeEvent>,
+    events: mpsc::Receiver<SupervisorEvent>,
     profile: MachineProfile,
     requests: Arc<Requests>,
     gateways: BTreeMap<String, IpAddr>,
@@ -120,7 +120,7 @@ impl Agent {
             let boot_id = boot_id().map_err(|error| failed(Code::Io, error.to_string()))?;
 
             // The supervisor locks the run directory and adopts its servers.
-            let node = NodeConfig {
+            let node = SupervisorConfig {
                 run_dir: config.run_dir.clone(),
                 log_dir: config.log_dir.clone(),
                 shim_exe: config.shim_exe.clone(),
@@ -139,7 +139,7 @@ impl Agent {
             let (real_time, network_fence) = (config.real_time, config.network_fence);
             let level = spawn_blocking(move || fence::level(real_time)).await.unwrap_or_default();
             if network_fence {
-                leaseward_node::address::check_network_fence()
+                leaseward_machine::address::check_network_fence()
                     .await
                     .map_err(|error| failed(error.code(), error.to_string()))?;
             }

@@ -67,7 +67,7 @@ static RUNS_HELPERS: AtomicBool = AtomicBool::new(false);
 pub fn run_helper() -> Option<ExitCode> {
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {
-        Some(first) if first == SHIM => Some(leaseward_node::shim::main(arguments.collect::<Vec<_>>())),
+        Some(first) if first == SHIM => Some(leaseward_machine::shim::main(arguments.collect::<Vec<_>>())),
         Some(first) if first == RENDERER => Some(template::main()),
         _ => {
             RUNS_HELPERS.store(tokio::runtime::Handle::try_current().is_err(), Ordering::Relaxed);

@@ -8,7 +8,7 @@ mod settings;
 
 use std::time::Duration;
 
-use leaseward_node::Supervisor;
+use leaseward_machine::Supervisor;
 use leaseward_state::propose::Committed;
 use leaseward_state::server::FenceLevel;
 use leaseward_state::{Code, Command, Reply, SessionId};

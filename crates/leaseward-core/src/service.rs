@@ -8,7 +8,7 @@
 //! 2. `server/leader.rs` runs the planner, where `leaseward-failover/src/plan/service.rs` picks a host server.
 //!    Applying its command grants the service's lease to the session of that server's machine.
 //! 3. `service/agent.rs` sees the lease in a renewal, reads the order and commits a claim.
-//! 4. `leaseward-node/src/supervisor/owner/actions.rs` runs `activate` and the checks inside the server.
+//! 4. `leaseward-machine/src/supervisor/owner/actions.rs` runs `activate` and the checks inside the server.
 //! 5. `service/agent.rs` reports the results. The planner grants the service again only after `deactivate` has
 //!    succeeded or the server is fenced.
 //!

@@ -13,7 +13,7 @@
 // 3. `timer/worker.rs` long-polls a voter for its attempts. `timer/attempt.rs` decides how long each may run.
 //    `timer/stops.rs` delivers an operator's request to stop it.
 // 4. `timer/handlers.rs` calls a program's handler, or `timer/agent.rs` runs the command under
-//    `leaseward-node/src/job.rs`.
+//    `leaseward-machine/src/job.rs`.
 // 5. `timer/worker.rs` reports the result, which enters the history in `leaseward-state/src/timer.rs`.
 
 #[cfg(feature = "server")]

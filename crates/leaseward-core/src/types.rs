@@ -25,7 +25,7 @@ pub use leaseward_sync::{
 
 #[cfg(feature = "server")]
 pub use {
-    leaseward_node::{self as node, Adopted},
+    leaseward_machine::{self as node, Adopted},
     leaseward_raft::tls::{Tls, TlsFiles},
     leaseward_raft::{self as raft, Replica, Settings, Start, StartOptions, Timing},
     leaseward_sync::{BlobStore, member::template::Filler},

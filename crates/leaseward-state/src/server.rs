@@ -6,7 +6,7 @@
 //! - The lease of an expired assignment is not granted again until fencing is proven or the grace period has
 //!   passed.
 //!
-//! `leaseward-node` runs servers, and `leaseward-failover` places them.
+//! `leaseward-machine` runs servers, and `leaseward-failover` places them.
 //!
 //! The main path through `server/`:
 //! 1. `spec.rs` describes how the server runs.

@@ -2,22 +2,22 @@
 
 use leaseward_cli::internal::fuzzing::route_table;
 use leaseward_core::internal::fuzzing::{self as ssh, readiness_text};
-use leaseward_node::internal::fuzzing as node;
+use leaseward_machine::internal::fuzzing as machine;
 use leaseward_raft_proto::net::internal::socket_owner;
 use leaseward_state::internal::Position;
 
 pub(crate) fn run(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
     let accepted = [
-        node::packets(bytes),
-        node::kernel_tables(bytes),
-        node::shim_messages(bytes),
-        node::environment_file(&text),
-        node::probe_text(&text),
-        node::subnet_text(&text),
-        node::shim_arguments(&text),
-        node::guard_updates(bytes),
-        node::doctor_files(&text),
+        machine::packets(bytes),
+        machine::kernel_tables(bytes),
+        machine::shim_messages(bytes),
+        machine::environment_file(&text),
+        machine::probe_text(&text),
+        machine::subnet_text(&text),
+        machine::shim_arguments(&text),
+        machine::guard_updates(bytes),
+        machine::doctor_files(&text),
         readiness_text(&text),
         route_table(&text),
         ssh::tunnel_banner(bytes),
@@ -57,5 +57,5 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         concat!("{}\n", r#"{"tree":{"leader":{"pid":7,"started":1},"mark":"m"},"ends":9}"#, "\n{"),
         "--keep-descriptors --unfenced -- app -- --unfenced",
     ];
-    texts.into_iter().map(Vec::from).chain(node::packet_seeds()).collect()
+    texts.into_iter().map(Vec::from).chain(machine::packet_seeds()).collect()
 }

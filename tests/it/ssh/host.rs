@@ -280,7 +280,7 @@ impl Drop for Host {
         while !self.managers.is_empty() {
             self.kill_manager();
         }
-        for shim in leaseward_node::live_shims(&self.path("run")) {
+        for shim in leaseward_machine::live_shims(&self.path("run")) {
             signal(shim, Signal::KILL);
         }
         self.sshd.kill().ok();

@@ -12,7 +12,7 @@ use leaseward::{MachineName, ServerName, SetName};
 use leaseward_core::internal::{
     Kills, LoopContext, ServerLoop, control_script_keeper, run_services, send_reports, sweep,
 };
-use leaseward_node::{Adopted, NodeEvent};
+use leaseward_machine::{Adopted, SupervisorEvent};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{MachineView, Renewal, Renewed, SetOrder};
 use leaseward_raft::runtime::clock::{ClockKind, read};
@@ -230,7 +230,7 @@ impl Agent {
     }
 
     /// Runs the servers and the workloads until the session is over.
-    async fn serve(&self, keeper: &Keeper, adopted: &[Adopted], events: &mut mpsc::Receiver<NodeEvent>) {
+    async fn serve(&self, keeper: &Keeper, adopted: &[Adopted], events: &mut mpsc::Receiver<SupervisorEvent>) {
         let Self { machine, client, supervisor, reports, .. } = self;
         let (kills, readiness) = (Kills::default(), None);
         let context = LoopContext { machine, client, keeper, supervisor, events, reports, kills, readiness };

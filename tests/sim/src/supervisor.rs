@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use leaseward::{FencingToken, ServerName};
 use leaseward_core::internal::Supervise;
-use leaseward_node::internal::HeldMounts;
-use leaseward_node::limits::STUCK_TIMEOUT;
-use leaseward_node::supervisor::{Phase, ServerReport};
-use leaseward_node::{Adopted, BootInstant, Error, NodeEvent, StartOrder, StopMode};
+use leaseward_machine::internal::HeldMounts;
+use leaseward_machine::limits::STUCK_TIMEOUT;
+use leaseward_machine::supervisor::{Phase, ServerReport};
+use leaseward_machine::{Adopted, BootInstant, Error, StartOrder, StopMode, SupervisorEvent};
 use leaseward_raft::runtime::clock::{ClockKind, read};
 use leaseward_raft::runtime::random::between;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
@@ -46,7 +46,7 @@ struct Shared {
     entries: Mutex<BTreeMap<ServerName, Entry>>,
     /// Notified after each change of the entries.
     changes: watch::Sender<()>,
-    events: mpsc::Sender<NodeEvent>,
+    events: mpsc::Sender<SupervisorEvent>,
     held_mounts: watch::Sender<BTreeMap<ServerName, HeldMounts>>,
 }
 
@@ -86,7 +86,7 @@ impl Supervisor {
         host: &Arc<Host>,
         config: &Config,
         checker: &Checker,
-    ) -> (Self, Vec<Adopted>, mpsc::Receiver<NodeEvent>) {
+    ) -> (Self, Vec<Adopted>, mpsc::Receiver<SupervisorEvent>) {
         let (events, receiver) = mpsc::channel(4_096);
         let (host, config, checker) = (Arc::clone(host), config.clone(), checker.clone());
         let found = checker.instances_on(host.id(), host.now());

@@ -87,7 +87,7 @@ async fn run(
     inherited: Vec<TcpListener>,
 ) -> Result<(), Diagnostic> {
     telemetry::init(&settings.log);
-    leaseward_node::os::file_limit::raise();
+    leaseward_machine::os::file_limit::raise();
     // Whatever the caller's umask, other users write nothing of the agent's.
     let no_writes = Mode::WGRP | Mode::WOTH;
     umask(umask(no_writes) | no_writes);

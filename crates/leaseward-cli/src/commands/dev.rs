@@ -65,7 +65,7 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
 }
 
 async fn run_cluster(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant) -> Result<(), Diagnostic> {
-    if let Some(forbidden) = leaseward_node::fence::namespaces_forbidden() {
+    if let Some(forbidden) = leaseward_machine::fence::namespaces_forbidden() {
         show!("warning: fence level F0: {}.", forbidden.cause);
         show!(
             "  The demo works, but the kernel does not stop servers at their deadlines. See `leaseward explain LW0322`."

@@ -20,8 +20,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_node::doctor::checkup::{self, Finding, State, bad};
-use leaseward_node::doctor::directory;
+use leaseward_machine::doctor::checkup::{self, Finding, State, bad};
+use leaseward_machine::doctor::directory;
 use leaseward_os::internal::spawn_blocking;
 use leaseward_state::Code;
 use serde::Serialize;

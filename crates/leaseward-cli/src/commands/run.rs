@@ -13,8 +13,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use leaseward::{Cluster, Error, Lease, LeaseName, LeaseRequest, RestartBackoff};
-use leaseward_node::internal::{SpawnError, spawn_guarded};
-use leaseward_node::{BootInstant, GuardOrder, Guarded, fence};
+use leaseward_machine::internal::{SpawnError, spawn_guarded};
+use leaseward_machine::{BootInstant, GuardOrder, Guarded, fence};
 use leaseward_state::Code;
 use leaseward_state::server::{Certificate, Exit};
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -166,10 +166,10 @@ fn local_logs(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
     let agent = agent_config(&Settings::read(config)?)?;
     let server = ServerName::new(name).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
     let read = |server: &ServerName| {
-        leaseward_node::logs(&agent.log_dir, server, usize::try_from(lines).unwrap_or(usize::MAX))
+        leaseward_machine::logs(&agent.log_dir, server, usize::try_from(lines).unwrap_or(usize::MAX))
     };
     let found = match (read(&server), instance_name(&server, &agent.machine)) {
-        (Err(leaseward_node::Error::NotHere { .. }), Ok(instance)) => read(&instance),
+        (Err(leaseward_machine::Error::NotHere { .. }), Ok(instance)) => read(&instance),
         (found, _) => found,
     };
     match found {
@@ -177,7 +177,7 @@ fn local_logs(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
             printed.iter().for_each(|text| content_line(text));
             Ok(())
         }
-        Err(leaseward_node::Error::NotHere { .. }) => {
+        Err(leaseward_machine::Error::NotHere { .. }) => {
             Err(Diagnostic::new(Code::NotFound, format!("{name} has no logs on {}", agent.machine))
                 .hint(format!("leaseward server logs {name}      fetch the logs through the cluster")))
         }

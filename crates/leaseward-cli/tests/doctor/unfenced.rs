@@ -150,7 +150,7 @@ fn container_restart_proves_death() {
 #[test]
 fn adopted_server_that_requires_fencing_never_restarts_unfenced() {
     let mut sandbox = container();
-    if leaseward_node::fence::namespaces_forbidden().is_some() {
+    if leaseward_machine::fence::namespaces_forbidden().is_some() {
         return left_out!("needs namespaces");
     }
     let refused = sandbox.refused.take();

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_node::internal::{inspect_setup, inspect_unit};
+use leaseward_machine::internal::{inspect_setup, inspect_unit};
 use leaseward_os::internal::{TaskSet, spawn_blocking};
 use leaseward_raft::limits::{AGENT_QUERY_POLL, SERVER_LOG_BYTES_MAX};
 use leaseward_raft::net::connection::Connection;
@@ -221,9 +221,9 @@ fn inspect(kind: &AgentQueryKind) -> AgentQueryResult {
 
 fn server_logs(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult {
     let lines = usize::try_from(lines).unwrap_or(usize::MAX);
-    match leaseward_node::logs(log_dir, server, lines) {
+    match leaseward_machine::logs(log_dir, server, lines) {
         Ok(lines) => AgentQueryResult::Lines(tail(lines, SERVER_LOG_BYTES_MAX)),
-        Err(leaseward_node::Error::NotHere { .. }) => AgentQueryResult::NotHere,
+        Err(leaseward_machine::Error::NotHere { .. }) => AgentQueryResult::NotHere,
         Err(error) => failed(error.code(), error.to_string()),
     }
 }

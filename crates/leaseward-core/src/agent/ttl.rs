@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use leaseward_node::BootInstant;
+use leaseward_machine::BootInstant;
 use leaseward_state::internal::MachineCommand;
 use leaseward_state::{MachineName, Reply};
 use tokio::time::sleep;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::Supervisor;
+use leaseward_machine::Supervisor;
 use leaseward_raft::net::wire::{MachineView, VersionOrder};
 use leaseward_state::internal::{ReportPlaces, SetPlaces};
 use leaseward_state::{Command, MachineName, SessionId};

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::Supervisor;
+use leaseward_machine::Supervisor;
 use leaseward_state::{Code, Command};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use leaseward_node::BootInstant;
+use leaseward_machine::BootInstant;
 use leaseward_state::{Code, Command, MachineName, Refusal, SessionId};
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use leaseward_node::doctor::program;
-use leaseward_node::hook::fence::{FenceTarget, fence_check, run_fence_check};
+use leaseward_machine::doctor::program;
+use leaseward_machine::hook::fence::{FenceTarget, fence_check, run_fence_check};
 use leaseward_os::internal::spawn_blocking;
 use leaseward_raft::{Replica, VotingEligibility};
 use leaseward_state::internal::notify::Problem;

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use leaseward_node::doctor::program;
+use leaseward_machine::doctor::program;
 use leaseward_raft::Replica;
 use leaseward_raft::internal::Hosting;
 use leaseward_raft::runtime::clock::wall_millis;

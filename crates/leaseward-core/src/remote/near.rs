@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn standby_returns_at_once_and_a_quick_failure_backs_off() {
         let (shortest, longest) = SSH_RECONNECT_DELAY;
-        assert_eq!(rest_of(longest, leaseward_node::limits::DYING_AGENT_WAIT), shortest);
+        assert_eq!(rest_of(longest, leaseward_machine::limits::DYING_AGENT_WAIT), shortest);
         assert_eq!(rest_of(longest, Duration::ZERO), longest);
     }
 }

@@ -24,7 +24,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::{Adopted, NodeEvent, Supervisor};
+use leaseward_machine::{Adopted, Supervisor, SupervisorEvent};
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::internal::{CheckKind, public_reason};
@@ -65,7 +65,7 @@ pub(crate) struct SessionLoop<'a> {
     pub(crate) supervisor: &'a Supervisor,
     pub(crate) requests: &'a Requests,
     pub(crate) kills: &'a Kills,
-    pub(crate) events: &'a mut mpsc::Receiver<NodeEvent>,
+    pub(crate) events: &'a mut mpsc::Receiver<SupervisorEvent>,
     pub(crate) reports: &'a mpsc::Sender<Command>,
     pub(crate) wanted: &'a watch::Sender<Wanted>,
     pub(crate) synced: &'a mut mpsc::Receiver<Report>,

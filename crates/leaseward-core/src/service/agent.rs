@@ -15,7 +15,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward_node::ExecFailure;
+use leaseward_machine::ExecFailure;
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::feature::TIMERS_AND_SERVICES;

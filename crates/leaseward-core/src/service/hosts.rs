@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_node::supervisor::Phase;
-use leaseward_node::{Exec, ExecFailure, Supervisor};
+use leaseward_machine::supervisor::Phase;
+use leaseward_machine::{Exec, ExecFailure, Supervisor};
 use leaseward_state::{FencingToken, ServerName};
 use tokio_util::sync::CancellationToken;
 

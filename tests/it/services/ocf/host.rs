@@ -36,7 +36,7 @@ async fn every_action_runs_on_the_host_unless_the_agent_only_runs_a_daemon() {
         set_action(&site, action, &format!("{NAMESPACES} >{action}.new; mv {action}.new {action}.seen"));
     }
     let host = site.works(NAMESPACES);
-    let has_namespaces = leaseward_node::fence::namespaces_forbidden().is_none();
+    let has_namespaces = leaseward_machine::fence::namespaces_forbidden().is_none();
     for (agent, is_on_host) in [("heartbeat:ZFS", true), ("acme:pool", true), ("heartbeat:nginx", !has_namespaces)] {
         apply(&site, "s", &spec_of(&site, agent));
         site.works("leaseward server reload s; leaseward server stop s");
@@ -110,7 +110,7 @@ async fn hung_start_is_killed_with_its_processes_before_the_stop() {
 
 #[tokio::test]
 async fn record_of_release_0_1_2_is_stopped_in_namespaces_first() {
-    if leaseward_node::fence::namespaces_forbidden().is_some() {
+    if leaseward_machine::fence::namespaces_forbidden().is_some() {
         leaseward_test_support::left_out!("this user gets no namespaces here");
         return;
     }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use leaseward::ServerName;
 use leaseward_core::internal::Supervise;
-use leaseward_node::internal::HeldMounts;
-use leaseward_node::supervisor::Phase;
-use leaseward_node::{Error, NodeEvent, NodeEventKind, StartOrder};
+use leaseward_machine::internal::HeldMounts;
+use leaseward_machine::supervisor::Phase;
+use leaseward_machine::{Error, StartOrder, SupervisorEvent, SupervisorEventKind};
 use leaseward_raft::runtime::random::between;
 use leaseward_state::server::{Certificate, Exit, HookStep, ServerStatus};
 use tokio::time::{Instant, sleep, timeout};
@@ -73,8 +73,8 @@ impl Supervisor {
             let certificate = self.certificate(token);
             let event = match end {
                 End::Stopped => exited(certificate, None),
-                End::DeadlinePassed => NodeEventKind::DeadlinePassed { certificate },
-                End::GaveUp => NodeEventKind::GaveUp { why: "it keeps crashing".into(), certificate },
+                End::DeadlinePassed => SupervisorEventKind::DeadlinePassed { certificate },
+                End::GaveUp => SupervisorEventKind::GaveUp { why: "it keeps crashing".into(), certificate },
             };
             self.emit(&server, event);
         }
@@ -108,7 +108,7 @@ impl Supervisor {
             let (attempt, is_store_ready) = self.attempt_of(number);
             let fault = checker.take_server_fault(host.id());
             if fault == Some(ServerFault::Hang) {
-                self.emit(server, NodeEventKind::Unhealthy { why: "the check timed out".into() });
+                self.emit(server, SupervisorEventKind::Unhealthy { why: "the check timed out".into() });
                 sleep(RESTART_DELAY).await;
             }
             if fault.is_some() && entry.attempt >= RESTARTS_MAX && checker.kill(number, host.now()) {
@@ -123,10 +123,10 @@ impl Supervisor {
                 is_announced = false;
             } else if entry.phase != Phase::Ready && ready_at <= Instant::now() {
                 if !std::mem::replace(&mut is_announced, true) {
-                    self.emit(server, NodeEventKind::Started { pid: 1 });
+                    self.emit(server, SupervisorEventKind::Started { pid: 1 });
                 }
                 if is_store_ready {
-                    self.emit(server, NodeEventKind::Ready { pid: 1 });
+                    self.emit(server, SupervisorEventKind::Ready { pid: 1 });
                     self.update(server, number, |entry| entry.phase = Phase::Ready);
                 }
             }
@@ -147,9 +147,9 @@ impl Supervisor {
                     // No later instance may use a dead file system.
                     self.update(server, number, |entry| entry.mounts = MountsFate::Stale);
                     let step = ServerStatus::DEAD_STORAGE_STEP;
-                    self.emit(server, NodeEventKind::NeedsReset { step, why: "I/O error".into() });
+                    self.emit(server, SupervisorEventKind::NeedsReset { step, why: "I/O error".into() });
                 } else {
-                    self.emit(server, NodeEventKind::Stuck { step: HookStep::Unmount, why: "busy".into() });
+                    self.emit(server, SupervisorEventKind::Stuck { step: HookStep::Unmount, why: "busy".into() });
                 }
             }
             self.publish_held_mounts();
@@ -189,12 +189,12 @@ impl Supervisor {
         self.change(server, |entry| entry.number == number, change)
     }
 
-    fn emit(&self, server: &ServerName, what: NodeEventKind) {
+    fn emit(&self, server: &ServerName, what: SupervisorEventKind) {
         let Entry { token, attempt, .. } = self.entries()[server];
-        self.0.events.try_send(NodeEvent { server: server.clone(), token, attempt, what }).ok();
+        self.0.events.try_send(SupervisorEvent { server: server.clone(), token, attempt, what }).ok();
     }
 }
 
-fn exited(certificate: Certificate, restarts_in: Option<Duration>) -> NodeEventKind {
-    NodeEventKind::Exited { exit: Exit::Signal(9), certificate, restarts_in }
+fn exited(certificate: Certificate, restarts_in: Option<Duration>) -> SupervisorEventKind {
+    SupervisorEventKind::Exited { exit: Exit::Signal(9), certificate, restarts_in }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use leaseward::{FencingToken, ServerName};
 use leaseward_core::internal::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
-use leaseward_node::ExecFailure;
+use leaseward_machine::ExecFailure;
 use leaseward_state::Command;
 use leaseward_state::service::{MigrationPolicy, ServiceAction, ServiceSpec};
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use leaseward::{FencingToken, MachineName, ServerName};
 use leaseward_core::internal::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
-use leaseward_node::ExecFailure;
+use leaseward_machine::ExecFailure;
 use leaseward_state::Command;
 use leaseward_state::internal::{Position, ReplicaHook, ServerExtension, ServiceExtension};
 use leaseward_state::server::ServerSpec;

@@ -6,7 +6,7 @@ use leaseward::agent::Agent;
 use leaseward::client::balance::Balancer;
 use leaseward::client::{Client, enrolment};
 use leaseward::internal::{AddressBook, OwnNode};
-use leaseward_node::Adopted;
+use leaseward_machine::Adopted;
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::storage::identity::Identity;

@@ -244,7 +244,7 @@ impl DevCluster {
     }
 
     fn signal_shims(&self, machine: &str, signal: Signal) {
-        for shim in leaseward_node::live_shims(&self.run_dir(machine)) {
+        for shim in leaseward_machine::live_shims(&self.run_dir(machine)) {
             if let Some(pid) = i32::try_from(shim).ok().and_then(Pid::from_raw) {
                 kill_process(pid, signal).ok();
             }
@@ -271,7 +271,7 @@ impl DevCluster {
 
         let deadline = Instant::now() + Duration::from_secs(3);
         let has_live_shims = |cluster: &Self| {
-            machines.iter().any(|machine| !leaseward_node::live_shims(&cluster.run_dir(machine)).is_empty())
+            machines.iter().any(|machine| !leaseward_machine::live_shims(&cluster.run_dir(machine)).is_empty())
         };
         while has_live_shims(self) && Instant::now() < deadline {
             sleep(Duration::from_millis(20)).await;

@@ -110,7 +110,7 @@ async fn define_server(cluster: &DevCluster, api: &Api) -> Result<(), Diagnostic
     let address = cluster.server_address();
     let command =
         [program().display().to_string(), "demo-server".into(), address.to_string(), files.display().to_string()];
-    let unfenced = leaseward_node::fence::namespaces_forbidden().is_some();
+    let unfenced = leaseward_machine::fence::namespaces_forbidden().is_some();
     let fence = if unfenced { "requires_fence = \"F0\"\ngrace = \"2s\"\n" } else { "" };
     let text = format!(
         "{fence}command = {}\nconfig = [\"demo\"]\nstart_timeout = \"20s\"\nstop_grace = \"2s\"\n\

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leaseward_node::doctor::attack::{
+use leaseward_machine::doctor::attack::{
     self, Arena, Attack, Cell, Fault, MATRIX, PACKETS, SUSPENDED, Trial, Verdict, suspend,
 };
-use leaseward_node::doctor::checkup;
-use leaseward_node::internal::attack_units;
-use leaseward_node::limits::ATTACK_SERVERS_MAX;
-use leaseward_node::os::watchdog;
+use leaseward_machine::doctor::checkup;
+use leaseward_machine::internal::attack_units;
+use leaseward_machine::limits::ATTACK_SERVERS_MAX;
+use leaseward_machine::os::watchdog;
 use leaseward_os::internal::{spawn, spawn_blocking};
 use leaseward_state::Code;
 use leaseward_state::internal::UNIT_GRACE_MS;
@@ -107,7 +107,7 @@ impl Row {
 }
 
 pub(super) async fn run(output: &Output, doctor: DoctorArguments) -> Result<u8, Diagnostic> {
-    let allowed = leaseward_node::fence::level(true);
+    let allowed = leaseward_machine::fence::level(true);
     let (rows, units) = match allowed {
         // No shim would start.
         FenceLevel::F0 => (Vec::new(), Err("no server can be fenced here".into())),

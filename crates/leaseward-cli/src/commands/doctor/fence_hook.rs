@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
-use leaseward_node::doctor::program;
-use leaseward_node::hook::fence::{FenceTarget, fence_check, run_fence_check};
+use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
+use leaseward_machine::doctor::program;
+use leaseward_machine::hook::fence::{FenceTarget, fence_check, run_fence_check};
 use leaseward_state::ServerName;
 use leaseward_state::internal::HIDDEN;
 use leaseward_state::server::Hook;

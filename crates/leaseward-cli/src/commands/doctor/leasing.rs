@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use leaseward::agent::outage;
-use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
+use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_raft::LeasingStatus;
 
 use crate::settings::Settings;

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use leaseward_node::doctor::checkup::{self, Finding, State};
-use leaseward_node::doctor::{directory, host};
+use leaseward_machine::doctor::checkup::{self, Finding, State};
+use leaseward_machine::doctor::{directory, host};
 use leaseward_state::server::FenceLevel;
 
 use crate::settings::Settings;
@@ -88,7 +88,7 @@ pub(super) fn target_dir(settings: &Settings, set: &str) -> PathBuf {
 /// Returns the fence level that an agent with these settings and this process's privileges would report.
 pub(super) fn fence_level(settings: &Settings) -> FenceLevel {
     let machine = &settings.machine;
-    match leaseward_node::fence::level(machine.real_time) {
+    match leaseward_machine::fence::level(machine.real_time) {
         FenceLevel::F2 if machine.watchdog.is_some() => FenceLevel::F4,
         FenceLevel::F2 if machine.network_fence => FenceLevel::F3,
         level => level,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use leaseward::remote::ssh::Ssh;
-use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
+use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 
 /// Logs in to all destinations at once, each within `limit`.
 pub(super) async fn check(destinations: &[String], options: &[String], limit: Duration) -> Vec<Finding> {

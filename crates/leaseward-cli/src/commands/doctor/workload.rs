@@ -8,9 +8,9 @@ use leaseward_http::internal::{
     ConfigSetList, KeyPolicy, KvStatus, ServerFile, ServerList, SetHookFile, SetPolicy, inherited_timeouts,
 };
 use leaseward_http::model::{LabelReport, LayoutWord, MachineList, Policy, Problem, StatusReport};
-use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
-use leaseward_node::doctor::{directory, host, program, server};
-use leaseward_node::internal::check_unit;
+use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
+use leaseward_machine::doctor::{directory, host, program, server};
+use leaseward_machine::internal::check_unit;
 use leaseward_state::Code;
 use leaseward_state::internal::{HIDDEN, InheritedTimeouts};
 use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};

@@ -81,7 +81,7 @@ impl Node {
     fn apply(&self, name: &str, keys: &str) {
         let log = self.path(name).display().to_string();
         let hook = |wait: &str| format!("{{ command = ['/bin/sh', '-c', 'env >>{log}.env; {wait} echo $0 >>{log}'] }}");
-        let is_unfenced = leaseward_node::fence::namespaces_forbidden().is_some();
+        let is_unfenced = leaseward_machine::fence::namespaces_forbidden().is_some();
         let fence = if is_unfenced { "requires_fence = 'F0'\ngrace = '2s'" } else { "" };
         let spec = format!(
             "command = ['/bin/sh', '-c', 'env >>{log}.env; trap \"echo term >>{log}; exit\" TERM; \

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use leaseward_node::Supervisor;
-use leaseward_node::supervisor::Phase;
+use leaseward_machine::Supervisor;
+use leaseward_machine::supervisor::Phase;
 use leaseward_state::SetName;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::InputReads;

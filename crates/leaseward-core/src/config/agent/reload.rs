@@ -4,8 +4,8 @@
 //! - A process that may have read the old files is reloaded, and only once it is ready.
 //! - A process that starts after the switch reads the new files, and is left alone.
 
-use leaseward_node::supervisor::Phase;
-use leaseward_node::{Error, Exec, ExecOutput, Supervisor};
+use leaseward_machine::supervisor::Phase;
+use leaseward_machine::{Error, Exec, ExecOutput, Supervisor};
 use leaseward_state::internal::join_hook_output;
 use leaseward_state::server::{Exit, Reload};
 use leaseward_state::{FencingToken, MachineName, ServerName};

@@ -32,7 +32,7 @@ fn arguments_and_variables_survive_a_noisy_login() {
         "Welcome!\n-----LEASEWARD BEGIN n0-----\nno newline at the end",
     );
     assert_eq!((response.text.as_str(), response.exit), (format!("{odd}|{odd}").as_str(), 3));
-    assert_eq!(response.boot_id, leaseward_node::boot_id().expect("/proc"));
+    assert_eq!(response.boot_id, leaseward_machine::boot_id().expect("/proc"));
 }
 
 #[test]

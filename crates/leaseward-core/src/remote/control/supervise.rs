@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_node::BootInstant;
+use leaseward_machine::BootInstant;
 use leaseward_state::command::ServerReport;
 use leaseward_state::internal::{join_hook_output, public_reason};
 use leaseward_state::server::{RestartPolicy, ServerSpec, ServerStatus};

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_node::{Exec, Supervisor};
+use leaseward_machine::{Exec, Supervisor};
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::limits::{ACTION_ABANDONED_AFTER, ACTION_POLL};
 use leaseward_raft::net::wire::{ActionRequest, AgentQueryResult, ServerAction};
@@ -148,7 +148,7 @@ async fn perform(supervisor: Supervisor, kills: Kills, request: ActionRequest) -
     };
 
     outcome.unwrap_or_else(|error| match error {
-        leaseward_node::Error::NotHere { .. } => failed("the server has no running process"),
+        leaseward_machine::Error::NotHere { .. } => failed("the server has no running process"),
         error => failed(error.to_string()),
     })
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leaseward_node::Supervisor;
+use leaseward_machine::Supervisor;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::MachineName;
 use leaseward_state::feature::QUERIES;

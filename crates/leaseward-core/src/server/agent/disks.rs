@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_node::internal::disk_faults;
+use leaseward_machine::internal::disk_faults;
 use leaseward_os::internal::spawn_blocking;
 use leaseward_state::internal::{DiskFaults, ReportDisks};
 use leaseward_state::{Command, MachineName, SessionId};

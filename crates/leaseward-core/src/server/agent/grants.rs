@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leaseward_node::{Error, StopMode};
+use leaseward_machine::{Error, StopMode};
 use leaseward_os::internal::TaskSet;
 use leaseward_state::internal::SafetyRule;
 use leaseward_state::server::Certificate;

@@ -13,8 +13,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_node::supervisor::Phase;
-use leaseward_node::{StopMode, Supervisor};
+use leaseward_machine::supervisor::Phase;
+use leaseward_machine::{StopMode, Supervisor};
 use leaseward_os::internal::TaskSet;
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::internal::instance_name;
@@ -165,7 +165,7 @@ impl<'a> HandOver<'a> {
                 let report =
                     match timeout(time_limit, supervisor.stop(&server, token, StopMode::Graceful { grace })).await {
                         Ok(Ok(certificate)) => ServerReport::Dead { certificate, failure: None },
-                        Ok(Err(leaseward_node::Error::NotHere { .. })) => ServerReport::Absent,
+                        Ok(Err(leaseward_machine::Error::NotHere { .. })) => ServerReport::Absent,
                         Ok(Err(error)) => return Err(format!("cannot stop server/{server}: {error}")),
                         Err(_) => return Err(format!("server/{server} did not stop within {}s", time_limit.as_secs())),
                     };

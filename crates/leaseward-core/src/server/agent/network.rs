@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use leaseward_node::address::Addresses;
+use leaseward_machine::address::Addresses;
 use leaseward_state::limits::{NETWORK_ENTRIES_MAX, NETWORK_TEXT_BYTES_MAX};
 use leaseward_state::network::NetworkReport;
 use leaseward_state::{Command, MachineName, SessionId};

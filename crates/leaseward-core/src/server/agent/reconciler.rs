@@ -20,7 +20,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_node::{Adopted, StopMode};
+use leaseward_machine::{Adopted, StopMode};
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::command::ServerReport;
 use leaseward_state::internal::SafetyRule;

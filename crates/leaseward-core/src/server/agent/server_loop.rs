@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::supervisor::Phase;
-use leaseward_node::{Adopted, Error, NodeEvent, NodeEventKind};
+use leaseward_machine::supervisor::Phase;
+use leaseward_machine::{Adopted, Error, SupervisorEvent, SupervisorEventKind};
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::limits::CLIENTS_KEPT_MAX;
@@ -43,7 +43,7 @@ pub struct LoopContext<'a, S> {
     /// The machine's servers.
     pub supervisor: &'a S,
     /// The supervisor's events.
-    pub events: &'a mut mpsc::Receiver<NodeEvent>,
+    pub events: &'a mut mpsc::Receiver<SupervisorEvent>,
     /// The queue of reports to the cluster.
     pub reports: &'a mpsc::Sender<Command>,
     /// The kills that operators have requested.
@@ -199,11 +199,13 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
         }
     }
 
-    fn describe(&self, event: NodeEvent) -> ServerEvent {
+    fn describe(&self, event: SupervisorEvent) -> ServerEvent {
         let (supervisor, server) = (self.context.supervisor, &event.server);
         let (is_miss_tolerated, ran_out_of_lease) = match event.what {
-            NodeEventKind::Unhealthy { .. } => (supervisor.is_miss_tolerated(server), false),
-            NodeEventKind::Exited { exit, restarts_in: None, .. } => (false, supervisor.ran_out_of_lease(server, exit)),
+            SupervisorEventKind::Unhealthy { .. } => (supervisor.is_miss_tolerated(server), false),
+            SupervisorEventKind::Exited { exit, restarts_in: None, .. } => {
+                (false, supervisor.ran_out_of_lease(server, exit))
+            }
             _ => (false, false),
         };
         ServerEvent { event, is_miss_tolerated, ran_out_of_lease }
@@ -224,7 +226,7 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
         match effect {
             Effect::Retire(server, token) => retire(supervisor, &server, token).await,
             Effect::ConfirmEnd(end) => {
-                let NodeEvent { server, token, attempt, .. } = &end.event;
+                let SupervisorEvent { server, token, attempt, .. } = &end.event;
                 if supervisor.retire_if_over(server, *token).await {
                     return Some(Input::EndConfirmed(end));
                 }

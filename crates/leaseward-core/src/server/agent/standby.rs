@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_node::Supervisor;
-use leaseward_node::internal::run_check;
+use leaseward_machine::Supervisor;
+use leaseward_machine::internal::run_check;
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::ServerName;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use leaseward_node::internal::{self, HeldMounts};
-use leaseward_node::supervisor::ServerReport;
-use leaseward_node::{BootInstant, Error, StartOrder, StopMode, Supervisor};
+use leaseward_machine::internal::{self, HeldMounts};
+use leaseward_machine::supervisor::ServerReport;
+use leaseward_machine::{BootInstant, Error, StartOrder, StopMode, Supervisor};
 use leaseward_state::internal::{Extensions, public_reason};
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::{FencingToken, ServerName};
@@ -187,7 +187,7 @@ impl Supervise for Supervisor {
     }
 
     fn connections(&self, ip: IpAddr) -> Vec<(SocketAddr, SocketAddr)> {
-        leaseward_node::address::connections(ip).unwrap_or_default()
+        leaseward_machine::address::connections(ip).unwrap_or_default()
     }
 
     fn set_extensions(&self, extensions: &Extensions) {

@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_node::Supervisor;
-use leaseward_node::internal::{MountScanner, UnitGuards, inherit_timeouts, unit_guards};
+use leaseward_machine::Supervisor;
+use leaseward_machine::internal::{MountScanner, UnitGuards, inherit_timeouts, unit_guards};
 use leaseward_os::internal::spawn_blocking;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::feature::UNITS;

@@ -6,8 +6,8 @@
 use std::future::pending;
 use std::time::Duration;
 
-use leaseward_node::internal::{Job, JobExit, has_exited};
-use leaseward_node::{BootInstant, GuardOrder, Guarded};
+use leaseward_machine::internal::{Job, JobExit, has_exited};
+use leaseward_machine::{BootInstant, GuardOrder, Guarded};
 use leaseward_os::internal::{Account, spawn_blocking};
 use leaseward_state::server::{Exit, FenceLevel};
 use leaseward_state::timer::{AttemptResult, Outcome};

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::internal::run_piped;
+use leaseward_machine::internal::run_piped;
 use leaseward_os::internal::Backoff;
 use leaseward_raft::Replica;
 use leaseward_raft::internal::hosting_of;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_node::{BootInstant, NodeEvent, StartOrder, StopMode};
+use leaseward_machine::{BootInstant, StartOrder, StopMode, SupervisorEvent};
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::server::{Certificate, Connection, ServerSpec};
 use leaseward_state::{Command, FencingToken, LeaseName, ServerName};
@@ -53,7 +53,7 @@ pub(crate) struct Facts {
 /// An event of the supervisor, with what it knows beyond that.
 #[derive(Debug)]
 pub(crate) struct ServerEvent {
-    pub(crate) event: NodeEvent,
+    pub(crate) event: SupervisorEvent,
     /// For a failed health check: whether the spec allows that miss.
     pub(crate) is_miss_tolerated: bool,
     /// For a final exit: whether the lease's deadline caused it.
@@ -71,14 +71,14 @@ pub(crate) enum Input {
     Started {
         server: ServerName,
         token: FencingToken,
-        outcome: Result<(), leaseward_node::Error>,
+        outcome: Result<(), leaseward_machine::Error>,
         /// After a failure: whether an earlier attempt under this token may still be alive.
         may_be_alive: bool,
     },
     Stopped {
         server: ServerName,
         token: FencingToken,
-        outcome: Result<Certificate, leaseward_node::Error>,
+        outcome: Result<Certificate, leaseward_machine::Error>,
     },
     Drained(ServerName, FencingToken),
     Prepared {

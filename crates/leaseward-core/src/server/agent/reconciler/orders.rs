@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
 
-use leaseward_node::{StartOrder, StopMode};
+use leaseward_machine::{StartOrder, StopMode};
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::FencingToken;
 use leaseward_state::internal::SafetyRule;

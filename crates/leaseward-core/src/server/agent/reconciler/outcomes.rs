@@ -7,8 +7,8 @@
 use std::mem::take;
 use std::time::Duration;
 
-use leaseward_node::limits::TRY_LATER_PAUSE;
-use leaseward_node::{Error, HookOutcome, NodeEvent, NodeEventKind};
+use leaseward_machine::limits::TRY_LATER_PAUSE;
+use leaseward_machine::{Error, HookOutcome, SupervisorEvent, SupervisorEventKind};
 use leaseward_state::command::ServerReport;
 use leaseward_state::internal::{ServerCommand, public_reason};
 use leaseward_state::server::{Certificate, Connection, Exit, ServerSpec, ServerStatus};
@@ -168,11 +168,12 @@ impl Server<'_> {
     }
 
     pub(super) fn on_event(&mut self, machine: &MachineName, event: ServerEvent) {
-        let NodeEvent { token, what: kind, .. } = &event.event;
+        let SupervisorEvent { token, what: kind, .. } = &event.event;
         self.record.trouble.stuck =
-            matches!(kind, NodeEventKind::Stuck { .. } | NodeEventKind::NeedsReset { .. }).then_some(*token);
+            matches!(kind, SupervisorEventKind::Stuck { .. } | SupervisorEventKind::NeedsReset { .. })
+                .then_some(*token);
         // Events arrive in order, so the stopped run has exited by now. The new one may exit before its start returns.
-        if matches!((kind, &self.record.phase), (NodeEventKind::Started { .. }, Phase::Starting(..))) {
+        if matches!((kind, &self.record.phase), (SupervisorEventKind::Started { .. }, Phase::Starting(..))) {
             self.record.stopped = None;
         }
 
@@ -189,29 +190,33 @@ impl Server<'_> {
     }
 
     pub(super) fn report_event(&mut self, machine: &MachineName, event: ServerEvent) {
-        let NodeEvent { server, token, attempt, what: kind } = event.event;
+        let SupervisorEvent { server, token, attempt, what: kind } = event.event;
         let machine = machine.clone();
 
         // An exit code alone says little, so the preceding event is kept to explain the exit.
         let trouble = &mut self.record.trouble;
         let cause = match &kind {
-            NodeEventKind::Unhealthy { why } | NodeEventKind::Failed { why } => trouble.cause.replace(why.clone()),
-            NodeEventKind::HookFailed { step, why, .. } => trouble.cause.replace(format!("{}: {why}", step.name())),
-            NodeEventKind::Stuck { .. } | NodeEventKind::NeedsReset { .. } => None,
+            SupervisorEventKind::Unhealthy { why } | SupervisorEventKind::Failed { why } => {
+                trouble.cause.replace(why.clone())
+            }
+            SupervisorEventKind::HookFailed { step, why, .. } => {
+                trouble.cause.replace(format!("{}: {why}", step.name()))
+            }
+            SupervisorEventKind::Stuck { .. } | SupervisorEventKind::NeedsReset { .. } => None,
             _ => trouble.cause.take(),
         };
-        let asks_for_retry = matches!(kind, NodeEventKind::HookFailed { outcome: HookOutcome::TryLater, .. });
+        let asks_for_retry = matches!(kind, SupervisorEventKind::HookFailed { outcome: HookOutcome::TryLater, .. });
         let is_retry_requested = std::mem::replace(&mut trouble.is_retry_requested, asks_for_retry);
 
         let explain = |exit: Exit| cause.map_or_else(|| exit.to_string(), |cause| format!("{cause} ({exit})"));
         let status = |status| ServerReport::Status { status, restarts: attempt };
         let report = match kind {
-            NodeEventKind::Started { pid } => status(ServerStatus::Starting { pid }),
-            NodeEventKind::Ready { pid } => {
+            SupervisorEventKind::Started { pid } => status(ServerStatus::Starting { pid }),
+            SupervisorEventKind::Ready { pid } => {
                 info!(%server, %token, pid, "server is running");
                 status(ServerStatus::Running { pid })
             }
-            NodeEventKind::Unhealthy { why } => {
+            SupervisorEventKind::Unhealthy { why } => {
                 if event.is_miss_tolerated {
                     let miss = ServerCommand::TolerateMiss { machine, server, why: why.clone() };
                     self.effects.push(Effect::Report(miss.into()));
@@ -219,38 +224,38 @@ impl Server<'_> {
                 status(ServerStatus::Unhealthy { pid: 0, why })
             }
             // A crash would count against the restart policy, and could halt a rolling update.
-            NodeEventKind::Exited { exit, restarts_in: Some(_), .. } if is_retry_requested => {
+            SupervisorEventKind::Exited { exit, restarts_in: Some(_), .. } if is_retry_requested => {
                 status(ServerStatus::Restarting { why: explain(exit) })
             }
-            NodeEventKind::Exited { exit, restarts_in: Some(wait), .. } => {
+            SupervisorEventKind::Exited { exit, restarts_in: Some(wait), .. } => {
                 let why = explain(exit);
                 warn!(%server, %token, why = public_reason(&why), ?wait, "server exited; restarting in place");
                 ServerReport::Crashed { restarts: attempt + 1, why }
             }
-            NodeEventKind::Exited { exit, certificate, restarts_in: None } => {
+            SupervisorEventKind::Exited { exit, certificate, restarts_in: None } => {
                 if event.ran_out_of_lease {
                     self.effects.push(Effect::Report(ServerCommand::ExplainExit { machine, server, token }.into()));
                 }
                 ServerReport::Dead { certificate, failure: Some(explain(exit)) }
             }
-            NodeEventKind::NeverBegan { certificate } => {
+            SupervisorEventKind::NeverBegan { certificate } => {
                 info!(%server, %token, "the previous agent exited while starting the server");
                 // The server is not at fault, so no failure is reported.
                 ServerReport::Dead { certificate, failure: None }
             }
-            NodeEventKind::GaveUp { why, certificate } => {
+            SupervisorEventKind::GaveUp { why, certificate } => {
                 warn!(%server, %token, why = public_reason(&why), "giving up on running the server on this machine");
                 ServerReport::Dead { certificate, failure: Some(why) }
             }
-            NodeEventKind::DeadlinePassed { certificate } => {
+            SupervisorEventKind::DeadlinePassed { certificate } => {
                 warn!(%server, %token, "server was killed at its deadline");
                 ServerReport::Dead { certificate, failure: None }
             }
-            NodeEventKind::Stuck { step, why } => {
+            SupervisorEventKind::Stuck { step, why } => {
                 warn!(%server, %token, step = step.name(), why = public_reason(&why), "server is dead, but releasing its resources failed");
                 status(ServerStatus::Stuck { step: step.name().to_owned(), why })
             }
-            NodeEventKind::NeedsReset { step, why } => {
+            SupervisorEventKind::NeedsReset { step, why } => {
                 warn!(%server, %token, step, why = public_reason(&why), "cannot end the server; the machine may have to be reset");
                 status(ServerStatus::Stuck { step: step.to_owned(), why })
             }
@@ -265,12 +270,12 @@ impl Server<'_> {
 }
 
 /// Returns whether no run follows the one of this event.
-fn is_final(kind: &NodeEventKind) -> bool {
+fn is_final(kind: &SupervisorEventKind) -> bool {
     matches!(
         kind,
-        NodeEventKind::Exited { restarts_in: None, .. }
-            | NodeEventKind::NeverBegan { .. }
-            | NodeEventKind::GaveUp { .. }
-            | NodeEventKind::DeadlinePassed { .. }
+        SupervisorEventKind::Exited { restarts_in: None, .. }
+            | SupervisorEventKind::NeverBegan { .. }
+            | SupervisorEventKind::GaveUp { .. }
+            | SupervisorEventKind::DeadlinePassed { .. }
     )
 }

@@ -17,7 +17,7 @@
 
 use std::time::Duration;
 
-use leaseward_node::Adopted;
+use leaseward_machine::Adopted;
 use leaseward_state::FencingToken;
 use leaseward_state::command::ServerReport;
 use leaseward_state::server::{Connection, ServerSpec, ServerStatus};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use leaseward_node::limits::TRY_LATER_PAUSE;
-use leaseward_node::{BootInstant, Error, HookOutcome, NodeEvent, NodeEventKind};
+use leaseward_machine::limits::TRY_LATER_PAUSE;
+use leaseward_machine::{BootInstant, Error, HookOutcome, SupervisorEvent, SupervisorEventKind};
 use leaseward_state::Generation;
 use leaseward_state::server::{Certificate, Exit, HookStep};
 
@@ -41,8 +41,8 @@ fn certificate(revision: u64) -> Certificate {
     Certificate { token: token(revision), boot_id: String::new(), proven_at_boottime_ns: 0, exit: Exit::Signal(9) }
 }
 
-fn exited(revision: u64) -> NodeEventKind {
-    NodeEventKind::Exited { exit: Exit::Signal(9), certificate: certificate(revision), restarts_in: None }
+fn exited(revision: u64) -> SupervisorEventKind {
+    SupervisorEventKind::Exited { exit: Exit::Signal(9), certificate: certificate(revision), restarts_in: None }
 }
 
 /// Returns the name of a value's variant.
@@ -136,8 +136,8 @@ impl Agent {
         self.input(Input::Stopped { server: web(), token: token(revision), outcome })
     }
 
-    fn event(&mut self, revision: u64, what: NodeEventKind) -> Vec<String> {
-        let event = NodeEvent { server: web(), token: token(revision), attempt: 0, what };
+    fn event(&mut self, revision: u64, what: SupervisorEventKind) -> Vec<String> {
+        let event = SupervisorEvent { server: web(), token: token(revision), attempt: 0, what };
         self.input(Input::Event(ServerEvent { event, is_miss_tolerated: false, ran_out_of_lease: false }))
     }
 }
@@ -208,7 +208,7 @@ fn new_spec_is_applied_in_place_and_only_the_new_run_can_fail() {
     assert_eq!(agent.event(7, exited(7)), NOTHING);
 
     // The new run's exit overtakes the result of its start.
-    assert_eq!(agent.event(7, NodeEventKind::Started { pid: 1 }), ["Starting 7"]);
+    assert_eq!(agent.event(7, SupervisorEventKind::Started { pid: 1 }), ["Starting 7"]);
     assert_eq!(agent.event(7, exited(7)), ["Failed 7"]);
     assert_eq!(agent.started(Ok(())), NOTHING);
     assert!(!agent.reconciler.has_instances());
@@ -290,8 +290,11 @@ fn adopted_server_keeps_its_status_until_its_checks_are_overdue() {
         [Adopted { server: web(), token: token(7), pid: 1, deadline: BootInstant(1), attempt: 0, spec: spec() }];
     for (is_ready, expected) in [(true, "Running 7"), (false, "Starting 7")] {
         let mut agent = Agent::adopting(&adopted);
-        assert_eq!([agent.order(7, run(spec())), agent.event(7, NodeEventKind::Started { pid: 1 })].concat(), NOTHING);
-        let ready = if is_ready { agent.event(7, NodeEventKind::Ready { pid: 1 }) } else { Vec::new() };
+        assert_eq!(
+            [agent.order(7, run(spec())), agent.event(7, SupervisorEventKind::Started { pid: 1 })].concat(),
+            NOTHING
+        );
+        let ready = if is_ready { agent.event(7, SupervisorEventKind::Ready { pid: 1 }) } else { Vec::new() };
         assert_eq!([ready, agent.wait(crate::limits::ADOPTED_READY_TIMEOUT)].concat(), [expected]);
     }
 }
