@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use leaseward::client::Client;
 use leaseward::types::{Renewal, Renewed};
 use leaseward_state::command::Acquire;
-use leaseward_state::internal::Pool;
+use leaseward_state::shares::Pool;
 use leaseward_state::{Command, LeaseName, Reply, Revision, SessionId};
 use leaseward_tests::{Lab, WAIT_MAX, eventually};
 use serde_json::{Value, json};

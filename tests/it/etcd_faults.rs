@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use leaseward::Cluster;
-use leaseward_state::internal::kv::KvCommand;
+use leaseward_state::kv::KvCommand;
 use leaseward_tests::etcd::{Client, Status, Stream, pb};
 use leaseward_tests::key_load::KeyLoad;
 use leaseward_tests::site::Site;

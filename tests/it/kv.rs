@@ -5,7 +5,7 @@ mod import;
 use futures_util::future::join_all;
 use leaseward::{Cluster, KeyChange, KeyWatch};
 use leaseward_state::access::OUTPUT_FOLLOWS;
-use leaseward_state::internal::kv::KvCommand;
+use leaseward_state::kv::KvCommand;
 use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan, WAIT_MAX};

@@ -3,7 +3,7 @@
 mod grpc;
 mod real;
 
-pub use leaseward_etcd::internal::messages as pb;
+pub use leaseward_etcd::messages as pb;
 
 pub use self::grpc::{Client, Status, Stream};
 pub use self::real::Etcd;

@@ -11,9 +11,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_raft::NodeId;
-use leaseward_raft::codec::{self, ENVELOPE_BYTES, Kind};
-use leaseward_raft::net::frame::{self, HELLO};
-use leaseward_raft::net::internal::IdlePoll;
+use leaseward_raft::codec::{
+    ENVELOPE_BYTES, Kind, {self},
+};
+use leaseward_raft::net::IdlePoll;
+use leaseward_raft::net::frame::{
+    HELLO, {self},
+};
 use leaseward_raft::net::wire::{Hello, MachineView, Purpose, RpcRequest, RpcResponse};
 use leaseward_state::MachineName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward_raft::net::internal::Throttle;
+use leaseward_raft::net::Throttle;
 use rustix::process::{Resource, getrlimit};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;

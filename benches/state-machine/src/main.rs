@@ -10,8 +10,8 @@ use std::io::ErrorKind;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use leaseward_raft::apply_encoded;
 use leaseward_raft::consensus::state_machine::StateMachine;
-use leaseward_raft::internal::apply_encoded;
 use leaseward_raft::storage::snapshot::Snapshots;
 use leaseward_raft::storage::store::{AppliedTo, MemoryStore};
 use leaseward_state::{Reply, State};

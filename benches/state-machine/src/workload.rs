@@ -6,7 +6,7 @@ use leaseward_raft::codec;
 use leaseward_raft::stored::{Entry, LogPosition, Payload};
 use leaseward_state::command::Acquire;
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::kv::{Compare, Delete, KeyRange, KvCommand, Op, Put, Target, Txn};
+use leaseward_state::kv::{Compare, Delete, KeyRange, KvCommand, Op, Put, Target, Txn};
 use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::{ClusterMillis, Command, LeaseName, Request, RequestKey, SessionId, Term, UnixMillis};
 use rand::rngs::SmallRng;

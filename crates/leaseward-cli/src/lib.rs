@@ -56,19 +56,11 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
 use crate::session::Session;
 
-/// Unstable items for the binary and the fuzz targets.
-#[doc(hidden)]
-pub mod internal {
-    #[cfg(feature = "fuzzing")]
-    pub mod fuzzing;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 
-    /// Runs the command line of this process.
-    pub fn main() -> std::process::ExitCode {
-        super::start()
-    }
-}
-
-fn start() -> ExitCode {
+/// Runs the command line of this process.
+pub fn main() -> ExitCode {
     // Dispatch the shim first: it must stay single-threaded, without the CLI's runtime.
     let mut raw = std::env::args_os().skip(1);
     match raw.next() {

@@ -1,5 +1,5 @@
 //! The `leaseward` binary.
 
 fn main() -> std::process::ExitCode {
-    leaseward_cli::internal::main()
+    leaseward_cli::main()
 }

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_machine::{Adopted, Supervisor, SupervisorConfig, SupervisorEvent, boot_id, fence};
-use leaseward_os::internal::{TaskSet, spawn, spawn_blocking};
+use leaseward_os::{TaskSet, spawn, spawn_blocking};
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::machine::MachineProfile;

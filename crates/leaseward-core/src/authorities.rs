@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use leaseward_raft::Replica;
-use leaseward_raft::tls::internal::{CaValidity, authority_chain, presented_chain};
-use leaseward_raft::tls::{Credentials, Tls};
+use leaseward_raft::tls::{CaValidity, Credentials, Tls, authority_chain, presented_chain};
 use leaseward_state::config::Digest;
 use leaseward_state::tls::Enrolment;
 use leaseward_state::{State, UnixMillis};

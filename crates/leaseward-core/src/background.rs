@@ -2,7 +2,7 @@
 //!
 //! Invariant: a shutdown waits for the task, from the moment at which it is spawned.
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -5,7 +5,7 @@
 //!
 //! The agent parts of servers and config are the exception. They outlive a session, so `agent.rs` drives them itself.
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 

@@ -34,12 +34,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::connector::Connector;
-use leaseward_raft_proto::net::internal::{allowance, prefetch, until_allowed};
 use leaseward_raft_proto::net::transport::Transport;
 use leaseward_raft_proto::net::wire::{Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::{allowance, prefetch, until_allowed};
 use leaseward_raft_proto::runtime::random;
 use leaseward_state::Code;
 use tokio::sync::Mutex as AsyncMutex;
@@ -481,12 +481,12 @@ fn is_node_specific(code: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_raft_proto::net::listener::{self, Serve};
-    use leaseward_raft_proto::net::wire::Hello;
-    use leaseward_raft_proto::net::wire::Welcome;
+    use leaseward_raft_proto::net::listener::{
+        Serve, {self},
+    };
+    use leaseward_raft_proto::net::wire::{Hello, Welcome};
     use leaseward_state::command::ServerReport;
-    use leaseward_state::{Command, MachineName, Reply, Revision};
-    use leaseward_state::{FencingToken, LeaseName, ServerName, SessionId};
+    use leaseward_state::{Command, FencingToken, LeaseName, MachineName, Reply, Revision, ServerName, SessionId};
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;
     use tokio::time::timeout;

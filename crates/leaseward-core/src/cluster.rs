@@ -17,7 +17,7 @@ use leaseward_raft_proto::net::connector::Connector;
 use leaseward_raft_proto::net::transport::Transport;
 use leaseward_raft_proto::tls::ClientTls;
 use leaseward_raft_proto::tls::tokens::Secret;
-use leaseward_state::internal::LeaseCommand;
+use leaseward_state::lease::LeaseCommand;
 use leaseward_state::{LeaseName, TimerName};
 
 use crate::client::Client;
@@ -26,9 +26,11 @@ use crate::limits::OWNER_BYTES_MAX;
 use crate::timer::{TimerRequest, Workers};
 use crate::{Holder, HolderWatch, Kv, Singleton, SingletonHandle};
 
-pub use self::nodes::Node;
 #[cfg(feature = "server")]
-pub use self::{backups::Backups, builder::Builder};
+pub use self::backups::Backups;
+#[cfg(feature = "server")]
+pub use self::builder::Builder;
+pub use self::nodes::Node;
 pub use crate::client::acquire::LeaseRequest;
 
 /// A handle to a cluster, from [`Cluster::connect`] or [`Cluster::builder`]. Clones share the connection.

@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::consensus::state_machine::Published;
 use leaseward_raft::net::wire::RpcResponse;
 use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, NodeId, Replica};

@@ -4,7 +4,7 @@ use std::fmt;
 
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::tls::TlsError;
-use leaseward_state::internal::{CodedError, is_temporary_rejection};
+use leaseward_state::code::{CodedError, is_temporary_rejection};
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{BadName, Code, FencingToken, LeaseName, Refusal};
 

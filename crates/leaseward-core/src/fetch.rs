@@ -13,11 +13,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_raft_proto::net::connection::CallError;
-use leaseward_raft_proto::net::internal::last_known;
-use leaseward_raft_proto::net::is_here;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::{is_here, last_known};
 use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
@@ -373,7 +372,9 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::AtomicUsize;
 
-    use leaseward_raft_proto::net::listener::{self, Serve};
+    use leaseward_raft_proto::net::listener::{
+        Serve, {self},
+    };
     use leaseward_raft_proto::net::transport::Transport;
     use leaseward_raft_proto::net::wire::{Hello, Welcome};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -28,13 +28,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leaseward_os::internal::{TaskSet, spawn};
+use leaseward_os::{TaskSet, spawn};
 use leaseward_raft::BoxedFuture;
 use leaseward_raft::net::connector::Connector;
-use leaseward_raft::net::internal::{ADDRESSES_FILE, keep_addresses_in};
+use leaseward_raft::net::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::tls::{Tls, TlsFiles};
 use leaseward_state::{Code, MachineName};
-use leaseward_sync::member::template::{self, Filler};
+use leaseward_sync::member::template::{
+    Filler, {self},
+};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use leaseward_raft_proto::codec::encoded_len;
 use leaseward_raft_proto::limits::FRAME_BYTES_MAX;
-use leaseward_state::internal::kv::{
-    self, Compare, Delete, KeyRange, KvCommand, KvError, Op, Put, Relation, Target, Txn, TxnOutcome,
+use leaseward_state::kv::{
+    Compare, Delete, KeyRange, KvCommand, KvError, Op, Put, Relation, Target, Txn, TxnOutcome, {self},
 };
 use leaseward_state::{Code, Command};
 

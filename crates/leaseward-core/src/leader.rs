@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leaseward_raft::Replica;
-use leaseward_state::internal::{HostConflict, host_conflicts};
+use leaseward_state::machine::{HostConflict, host_conflicts};
 use leaseward_state::{MachineName, State, Term};
 use tokio::sync::watch;
 

@@ -33,8 +33,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::internal::notify::{Problem, recorded_problems};
-use leaseward_state::internal::without_stored_arguments;
+use leaseward_state::notify::{Problem, recorded_problems};
+use leaseward_state::text::without_stored_arguments;
 use leaseward_state::{SetName, State, UnixMillis};
 
 use crate::survey::Survey;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_state::{Code, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -6,14 +6,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
-use leaseward_raft::internal::network_allowance;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{NodeStatus, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_raft::{NodeId, NodeInfo, Replica, VotingEligibility};
+use leaseward_raft::{NodeId, NodeInfo, Replica, VotingEligibility, network_allowance};
 use leaseward_state::feature::{ENDURANCE, NODE_STATS, NODES_SAY_FULL};
-use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond, SafetyRule};
+use leaseward_state::machine::{NodeHealth, NodeHealthPoll};
+use leaseward_state::poll::Respond;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::{Code, Revision};
 use tokio::time::{Instant, sleep};
 

@@ -34,12 +34,11 @@ use std::time::Duration;
 
 use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
-use leaseward_state::internal::StopRun;
 use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
-use leaseward_state::timer::TimerCommand;
 pub use leaseward_state::timer::{
     Attempt, AttemptResult, HistoryEntry, Misfire, Occurrence, Outcome, Run, Schedule, Skipped, Timer, TimerSpec,
 };
+use leaseward_state::timer::{StopRun, TimerCommand};
 use leaseward_state::{Command, MachineName, Refusal, Reply, Revision, TimerName};
 
 pub use self::calendar::{Calendar, run_id};

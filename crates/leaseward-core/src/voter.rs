@@ -11,11 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
-use leaseward_raft::internal::Hosting;
+use leaseward_os::TaskSet;
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_raft::runtime::private::restrict_dir;
-use leaseward_raft::{Replica, Settings, Start, StartError, StartOptions};
+use leaseward_raft::{Hosting, Replica, Settings, Start, StartError, StartOptions};
 use leaseward_state::Code;
 use leaseward_sync::BlobStore;
 use tokio::sync::watch;
@@ -23,7 +22,9 @@ use tokio::sync::watch;
 use crate::capabilities;
 use crate::content::QuorumContent;
 #[doc(hidden)]
-pub use crate::content::shared::{download_all, upload_all};
+pub use crate::content::shared::download_all;
+#[doc(hidden)]
+pub use crate::content::shared::upload_all;
 use crate::error::{Error, Result};
 use crate::leader::LeaderContext;
 use crate::limits::BLOB_PIN_DURATION;

@@ -8,7 +8,9 @@ mod tls;
 mod url;
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{
+    Read, {self},
+};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +20,8 @@ use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, PROXY_AUTHORI
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::internal::notify::{Format, ReceiverSpec};
-use leaseward_state::internal::plain_tls_error;
+use leaseward_state::notify::{Format, ReceiverSpec};
+use leaseward_state::plain_errors::plain_tls_error;
 use ring::hmac;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};

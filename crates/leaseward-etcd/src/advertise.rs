@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use leaseward_raft::Replica;
 use leaseward_raft::net::transport::Transport;
-use leaseward_state::internal::kv::{KvCommand, number_of};
+use leaseward_state::kv::{KvCommand, number_of};
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, feature};
 use tokio::time::sleep;

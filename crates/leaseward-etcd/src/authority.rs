@@ -8,13 +8,15 @@ mod hpack;
 #[cfg(test)]
 mod tests;
 
-use std::io::{self, IoSlice};
+use std::io::{
+    IoSlice, {self},
+};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::internal::limits::HEADER_BLOCK_BYTES_MAX;
+use crate::limits::HEADER_BLOCK_BYTES_MAX;
 
 const PREFACE_BYTES: usize = 24;
 const HEAD_BYTES: usize = 9;

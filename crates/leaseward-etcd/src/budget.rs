@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::internal::limits::{CHECK_INTERVAL, SLOW_BYTES_PER_SECOND, SMALL_BYTES, STALLED_AFTER};
+use crate::limits::{CHECK_INTERVAL, SLOW_BYTES_PER_SECOND, SMALL_BYTES, STALLED_AFTER};
 
 /// Bytes or slots that all connections share.
 pub(crate) struct Pool {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use hyper::body::Bytes;
-use leaseward_state::internal::kv::KvCommand;
+use leaseward_state::kv::KvCommand;
 use leaseward_state::{Code, Reply, State};
 use prost::Message;
 use serde::Serialize;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::access::Caller;
 use crate::budget::Charge;
 use crate::format::Format;
-use crate::internal::limits::{INLINE_BYTES_MAX, TRANSFER_TIMEOUT};
+use crate::limits::{INLINE_BYTES_MAX, TRANSFER_TIMEOUT};
 use crate::node::Node;
 use crate::status::{Result, Status, UNAVAILABLE};
 

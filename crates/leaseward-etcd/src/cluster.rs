@@ -3,8 +3,10 @@
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
-use crate::body::{self, Body};
-use crate::internal::messages::*;
+use crate::body::{
+    Body, {self},
+};
+use crate::messages::*;
 use crate::node::Node;
 use crate::status::{Result, Status};
 

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use leaseward_state::internal::kv::{self, KeyRange, KvError, Op, OpResult, Relation, SortBy, Target, Txn, TxnResult};
+use leaseward_state::kv::{
+    KeyRange, KvError, Op, OpResult, Relation, SortBy, Target, Txn, TxnResult, {self},
+};
 
-use crate::internal::messages::*;
+use crate::messages::*;
 use crate::status::{Result, Status};
 
 /// The memory of a record or a result in a response, apart from its key and value.

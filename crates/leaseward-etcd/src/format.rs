@@ -2,13 +2,13 @@
 //!
 //! Invariant: a message is measured before it is decoded, so a short one cannot expand without bound.
 
-use leaseward_state::internal::kv::KvError;
+use leaseward_state::kv::KvError;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::internal::limits::{ITEMS_MAX, REQUEST_BYTES_MAX};
+use crate::limits::{ITEMS_MAX, REQUEST_BYTES_MAX};
 use crate::status::{Result, Status};
 
 /// A gRPC message follows a compression flag and its length.
@@ -189,7 +189,7 @@ impl ObjectScan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::internal::messages::*;
+    use crate::messages::*;
 
     fn split(format: Format, body: &[u8], chunk_bytes: usize) -> Result<Vec<Vec<u8>>> {
         let (mut splitter, mut messages) = (Splitter::new(format), Vec::new());

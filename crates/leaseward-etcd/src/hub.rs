@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use leaseward_raft::Published;
 use leaseward_state::State;
-use leaseward_state::internal::kv::KeyRange;
+use leaseward_state::kv::KeyRange;
 use tokio::sync::{Notify, watch};
 
 /// Bounds the lookups for one changed key.
@@ -188,7 +188,7 @@ fn stem(range: &KeyRange) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_state::internal::kv::{KvCommand, Op, Put};
+    use leaseward_state::kv::{KvCommand, Op, Put};
     use leaseward_state::{ClusterMillis, Command, Entry, Revision, Term, UnixMillis, feature};
 
     use super::*;

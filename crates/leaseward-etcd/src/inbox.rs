@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::budget::{Charge, Pool};
 use crate::format::{Format, Splitter};
-use crate::internal::limits::{DISCARD_TIMEOUT, ITEM_BYTES, SMALL_REQUEST_BYTES, TRANSFER_TIMEOUT};
-use crate::internal::messages::TxnRequest;
+use crate::limits::{DISCARD_TIMEOUT, ITEM_BYTES, SMALL_REQUEST_BYTES, TRANSFER_TIMEOUT};
+use crate::messages::TxnRequest;
 use crate::status::{Result, Status};
 
 /// The body of a request.

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use hyper::body::Bytes;
-use leaseward_state::internal::kv::{KeyRange, KvCommand, Op, Txn, TxnOutcome, number_of};
+use leaseward_state::kv::{KeyRange, KvCommand, Op, Txn, TxnOutcome, number_of};
 use serde::Serialize;
 
 use crate::call::Call;
 use crate::convert::{response, response_bytes, transaction};
-use crate::internal::limits::INLINE_KEYS_MAX;
-use crate::internal::messages::*;
+use crate::limits::INLINE_KEYS_MAX;
+use crate::messages::*;
 use crate::status::Result;
 
 pub(crate) async fn range(call: &Arc<Call>, request: RangeRequest) -> Result<Bytes> {

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use hyper::body::Bytes;
 use leaseward_raft::net::wire::{Renewal, Renewed};
-use leaseward_state::internal::kv::{KvCommand, granted_ttl, number_of};
+use leaseward_state::kv::{KvCommand, granted_ttl, number_of};
 use tokio::time::{Instant, sleep};
 
 use crate::body::Outbox;
 use crate::call::Call;
 use crate::inbox::Inbox;
-use crate::internal::limits::{CALL_TIMEOUT, RENEWALS_MAX, RETRY_INTERVAL};
-use crate::internal::messages::*;
+use crate::limits::{CALL_TIMEOUT, RENEWALS_MAX, RETRY_INTERVAL};
+use crate::messages::*;
 use crate::status::{Result, Status};
 
 /// The memory of an entry of a list, apart from its key.

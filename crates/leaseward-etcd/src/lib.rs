@@ -38,17 +38,14 @@ mod share;
 mod status;
 mod watch;
 
-/// Unstable items for the other Leaseward crates.
-#[doc(hidden)]
-pub mod internal {
-    pub mod limits;
-    pub mod messages;
+pub mod limits;
+#[expect(missing_docs, reason = "etcd's API defines the messages and their fields")]
+pub mod messages;
 
-    pub use crate::advertise::{Endpoint, withdraw_client_url};
-    #[cfg(feature = "fuzzing")]
-    pub use crate::authority::rewrite_authority;
-    pub use crate::convert::transaction;
-    pub use crate::format::{Format, Splitter};
-    pub use crate::listener::serve;
-    pub use crate::status::Status;
-}
+pub use advertise::{Endpoint, withdraw_client_url};
+#[cfg(feature = "fuzzing")]
+pub use authority::rewrite_authority;
+pub use convert::transaction;
+pub use format::{Format, Splitter};
+pub use listener::serve;
+pub use status::Status;

@@ -18,15 +18,14 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::limits::PLAINTEXT_LISTED_FOR;
 use leaseward_raft::net::caller::starts_handshake;
-use leaseward_raft::net::internal::{Throttle, borrowing_slots};
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::slots::Slot;
 use leaseward_raft::net::transport::Duplex;
-use leaseward_raft::tls::Tls;
-use leaseward_raft::tls::internal::accept_etcd_client;
+use leaseward_raft::net::{Throttle, borrowing_slots};
+use leaseward_raft::tls::{Tls, accept_etcd_client};
 use leaseward_raft::{BoxedFuture, Replica};
 use rustix::net::sockopt;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -39,7 +38,7 @@ use crate::access::Peer;
 use crate::advertise::Endpoint;
 use crate::authority::AnyAuthority;
 use crate::body::Body;
-use crate::internal::limits::{
+use crate::limits::{
     ACCEPT_BACKLOG, BATCH_BYTES, CALLS_MAX, CHECK_INTERVAL, CONNECTIONS_MAX, DRAIN_TIMEOUT, PROBE_INTERVAL, STREAMS_MAX,
 };
 use crate::multiplex::Calls;

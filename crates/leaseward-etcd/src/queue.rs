@@ -10,17 +10,17 @@
 use std::sync::Arc;
 
 use hyper::body::Bytes;
-use leaseward_os::internal::spawn_on;
-use leaseward_state::internal::kv::{
-    self, Compare, Delete, KeyRange, KvCommand, KvError, KvStore, Op, OpResult, Put, Range, Relation, Target, Txn,
-    TxnOutcome, number_of,
+use leaseward_os::spawn_on;
+use leaseward_state::kv::{
+    Compare, Delete, KeyRange, KvCommand, KvError, KvStore, Op, OpResult, Put, Range, Relation, Target, Txn,
+    TxnOutcome, number_of, {self},
 };
 
 use crate::body::Outbox;
 use crate::call::Call;
 use crate::convert::{record, records_bytes};
-use crate::internal::limits::INLINE_KEYS_MAX;
-use crate::internal::messages::{
+use crate::limits::INLINE_KEYS_MAX;
+use crate::messages::{
     CampaignRequest, CampaignResponse, HeaderResponse, LeaderKey, LeaderRequest, LeaderResponse, LockRequest,
     LockResponse, ProclaimRequest, ResignRequest, UnlockRequest,
 };

@@ -5,8 +5,8 @@ use std::fmt::Display;
 
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, StatusCode};
-use leaseward_state::internal::CodedError;
-use leaseward_state::internal::kv::KvError;
+use leaseward_state::code::CodedError;
+use leaseward_state::kv::KvError;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Code, Refusal};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::internal::kv::{KeyEvent, KeyRange, KvError, KvStore};
+use leaseward_state::kv::{KeyEvent, KeyRange, KvError, KvStore};
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
@@ -16,8 +16,8 @@ use crate::call::{Call, Draft};
 use crate::convert::{event, event_bytes, key_range};
 use crate::hub::{Marks, Subscriber};
 use crate::inbox::Inbox;
-use crate::internal::limits::{BATCH_BYTES, BATCH_TIME_MAX, FRAGMENT_BYTES, PROGRESS_INTERVAL, WATCHER_BYTES};
-use crate::internal::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::limits::{BATCH_BYTES, BATCH_TIME_MAX, FRAGMENT_BYTES, PROGRESS_INTERVAL, WATCHER_BYTES};
+use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::share::Share;
 use crate::status::{Result, Status};
 

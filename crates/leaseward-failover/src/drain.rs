@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_state::internal::{
-    DRAIN_BASE, DRAIN_MARGIN, DrainCommand, cycle_time, failed_move, failure_of, mount_pin, timed_spec,
+use leaseward_state::machine::{Cordon, DrainCommand};
+use leaseward_state::server::{
+    Cause, DRAIN_BASE, DRAIN_MARGIN, Placement, Server, Wanted, cycle_time, failed_move, failure_of, mount_pin,
 };
-use leaseward_state::machine::Cordon;
-use leaseward_state::server::{Cause, Placement, Server, Wanted};
 use leaseward_state::timer::Timer;
+use leaseward_state::unit::timed_spec;
 use leaseward_state::{Command, MachineName, ServerName, State, Term, TimerName};
 
 use crate::limits::{DRAIN_TICK, OBSTACLES_NAMED_MAX};

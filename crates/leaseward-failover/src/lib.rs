@@ -21,17 +21,13 @@ pub mod predict;
 mod standbys;
 pub mod validate;
 
-/// Unstable: items that only Leaseward's other crates need. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::drain::{awaited_servers, default_deadline, drain_obstacles, end_drains, running_timers};
-    pub use crate::obstacle::Obstacles;
-    pub use crate::placement::companions::companion_obstacle;
-    pub use crate::plan::instances::{InstancePlanner, InstanceRollout, InstanceSet};
-    pub use crate::plan::service::retry::describe_crash_delay;
-    pub use crate::predict::rounds::{predict_rounds, restart_objection};
-    pub use crate::standbys::{fit_counts, missing_standbys};
-}
+pub use drain::{awaited_servers, default_deadline, drain_obstacles, end_drains, running_timers};
+pub use obstacle::Obstacles;
+pub use placement::companions::companion_obstacle;
+pub use plan::instances::{InstancePlanner, InstanceRollout, InstanceSet};
+pub use plan::service::retry::describe_crash_delay;
+pub use predict::rounds::{predict_rounds, restart_objection};
+pub use standbys::{fit_counts, missing_standbys};
 
 // Released paths of modules that live elsewhere.
 #[doc(hidden)]

@@ -5,8 +5,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use leaseward_state::internal::{held_on, mount_pin};
-use leaseward_state::server::{HookStep, Placement, ServerStatus, Wanted};
+use leaseward_state::server::{HookStep, Placement, ServerStatus, Wanted, held_on, mount_pin};
 use leaseward_state::{ServerName, State};
 
 use crate::limits::OBSTACLE_CHARS_MAX;

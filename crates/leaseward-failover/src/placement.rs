@@ -18,12 +18,12 @@ use std::fmt;
 use std::time::Duration;
 
 use leaseward_state::config::{MemberSync, SyncState};
-use leaseward_state::internal::{SafetyRule, failure_of, held_on, mount_pin};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::network::Severity;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::server::{
     Cause, Failure, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec, ServerStatus,
-    Wanted,
+    Wanted, failure_of, held_on, mount_pin,
 };
 use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
 

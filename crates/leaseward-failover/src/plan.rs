@@ -19,8 +19,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_state::internal::{failure_budget, grace_runs, server_grace_ms, unit_of};
-use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Server, ServerKind};
+use leaseward_state::server::{
+    Cause, Expired, Failure, FenceProof, Placement, Server, ServerKind, failure_budget, grace_runs, server_grace_ms,
+};
+use leaseward_state::unit::unit_of;
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
 
 use crate::limits::{LOST_TOGETHER_MS, MASS_LOSS_WINDOW};

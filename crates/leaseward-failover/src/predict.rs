@@ -12,16 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::command::ServerReport;
-use leaseward_state::internal::{CheckKind, ReportStandby, Standby, check_orders, check_result};
-use leaseward_state::internal::{
-    Duty, DutyResult, Position, ReplicaAction, ReportMounts, ReportUnits, Respond, UnitOrders, UnitsPoll, disk_servers,
-    server_grace_ms, timed_spec, unit_obstacle, unit_servers,
-};
 use leaseward_state::order::Action;
+use leaseward_state::poll::Respond;
 use leaseward_state::server::{
-    Cause, Certificate, Exit, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted,
+    Cause, Certificate, Exit, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted, server_grace_ms,
 };
-use leaseward_state::service::{ServiceAction, ServiceReport};
+use leaseward_state::service::{Duty, DutyResult, Position, ReplicaAction, ServiceAction, ServiceReport};
+use leaseward_state::standby::{CheckKind, ReportStandby, Standby, check_orders, check_result};
+use leaseward_state::unit::{
+    ReportMounts, ReportUnits, UnitOrders, UnitsPoll, disk_servers, timed_spec, unit_obstacle, unit_servers,
+};
 use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, ServiceName, State, Term};
 
 use self::history::History;
@@ -35,7 +35,11 @@ use crate::plan::service::next_step;
 use crate::plan::{LeaderObservations, plan_assuming};
 
 #[doc(hidden)]
-pub use {Prediction as Foreseen, predict as foresee, predict_deaths as foresee_deaths};
+pub use Prediction as Foreseen;
+#[doc(hidden)]
+pub use predict as foresee;
+#[doc(hidden)]
+pub use predict_deaths as foresee_deaths;
 
 /// The predicted effect on one server.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use leaseward_state::internal::ServerExtension;
-use leaseward_state::server::{Server, ServerSpec};
+use leaseward_state::server::{Server, ServerExtension, ServerSpec};
 use leaseward_state::{Command, MachineName, ServerName, State};
 
 use crate::placement::{Unfit, able, candidates, members};

@@ -20,12 +20,13 @@ use axum::extract::{Request, State};
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use leaseward_raft::internal::{network_allowance, note_refusal, note_token_use};
 use leaseward_raft::net::origin::Origin;
-use leaseward_raft::tls::tokens::{self, Bearer};
-use leaseward_state::access::{AccessToken, Credential, Permission, Role};
+use leaseward_raft::tls::tokens::{
+    Bearer, {self},
+};
+use leaseward_raft::{network_allowance, note_refusal, note_token_use};
+use leaseward_state::access::{AccessToken, Credential, Permission, Role, SignInSecret};
 use leaseward_state::config::Digest;
-use leaseward_state::internal::SignInSecret;
 use leaseward_state::{Code, SetName, State as ClusterState, TokenName, UnixMillis};
 use tokio::time::timeout;
 

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_core::internal::problems::database_risks;
-use leaseward_raft::Replica;
-use leaseward_raft::internal::network_allowance;
+use leaseward_raft::{Replica, network_allowance};
 use leaseward_state::{Code, State};
 
 use crate::limits::STATUS_READ_WITHIN;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use leaseward_core::internal::problems::{Sources, Survey, list};
-use leaseward_os::internal::{TaskSet, spawn_blocking};
+use leaseward_os::{TaskSet, spawn_blocking};
 use leaseward_raft::Replica;
 use leaseward_state::SetName;
 use prometheus::IntCounterVec;

@@ -6,8 +6,8 @@
 mod api_code;
 mod catalog;
 
-use leaseward_state::internal::CodedError;
-use leaseward_state::internal::kv::KvError;
+use leaseward_state::code::CodedError;
+use leaseward_state::kv::KvError;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Refusal, ServerName, SetName, State};
 

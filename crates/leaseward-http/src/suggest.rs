@@ -3,7 +3,7 @@
 //! Invariant: an unknown key is LW0103, and the message names the closest valid key if one is similar.
 
 use leaseward_state::Code;
-use leaseward_state::internal::plain_type_error;
+use leaseward_state::plain_errors::plain_type_error;
 
 use crate::model::Problem;
 use crate::problem;

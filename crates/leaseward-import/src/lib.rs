@@ -16,12 +16,8 @@ mod pacemaker;
 mod report;
 mod spec;
 
-/// Unstable items for the binary and the fuzz targets.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::input::{ImportError, Source};
-    pub use crate::keepalived::{Includes, Machine, import_keepalived, machine_name};
-    pub use crate::limits::INPUT_BYTES_MAX;
-    pub use crate::pacemaker::import_pacemaker;
-    pub use crate::report::{Finding, Import, Outcome};
-}
+pub use input::{ImportError, Source};
+pub use keepalived::{Includes, Machine, import_keepalived, machine_name};
+pub use limits::INPUT_BYTES_MAX;
+pub use pacemaker::import_pacemaker;
+pub use report::{Finding, Import, Outcome};

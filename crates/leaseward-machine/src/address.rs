@@ -38,7 +38,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::FloatingAddress;
 use tokio::sync::Notify;

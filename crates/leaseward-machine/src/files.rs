@@ -9,12 +9,11 @@
 //! Only `<server>.ocf` must survive power loss: no process survives a reboot, corrupt records are deleted, and the
 //! lease grant itself rejects old tokens. A run directory that may be on a tmpfs links to another one for those records.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use leaseward_os::internal::{Durability, Replacement, spawn_blocking};
+use leaseward_os::{Durability, Replacement, spawn_blocking};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
@@ -163,7 +162,7 @@ impl Files {
     }
 
     /// The record of a standby or preference check that is running.
-    pub(crate) fn check(&self, kind: leaseward_state::internal::CheckKind) -> PathBuf {
+    pub(crate) fn check(&self, kind: leaseward_state::standby::CheckKind) -> PathBuf {
         self.path(kind.name())
     }
 

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_state::name::{LeaseName, MachineName};
 use leaseward_state::server::{Certificate, Exit};
 use leaseward_state::token::FencingToken;
@@ -26,7 +26,9 @@ use crate::Result;
 use crate::error::{Error, io_error};
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::process::Pidfd;
-use crate::shim::launch::{self, CommandInputs, Program, Running};
+use crate::shim::launch::{
+    CommandInputs, Program, Running, {self},
+};
 use crate::shim::link::Link;
 use crate::shim::protocol::{JobOrder, Order, Reply, Request, Status, Work};
 use crate::spawn_error::SpawnError;

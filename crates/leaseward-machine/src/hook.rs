@@ -26,9 +26,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use leaseward_os::internal::{Account, clean_command, spawn_blocking};
-use leaseward_state::internal::program_name;
+use leaseward_os::{Account, clean_command, spawn_blocking};
 use leaseward_state::server::{Hook, HookStep};
+use leaseward_state::text::program_name;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tracing::warn;
@@ -36,12 +36,9 @@ use tracing::warn;
 use crate::files;
 use crate::limits::{BLOCKED_SPAWNS_MAX, HOOK_LEFTOVER_DELAY, LOG_BYTES_MAX};
 use crate::os::clock::BootInstant;
-use crate::os::env_file;
-use crate::os::kernel;
-use crate::os::log_pipe;
 use crate::os::process::ProcessId;
 use crate::os::spawn::spawn;
-use crate::os::stall;
+use crate::os::{env_file, kernel, log_pipe, stall};
 use crate::shim::{DEFAULT_PATH, launch};
 use guard::Guard;
 use time::HookDeadline;
@@ -291,7 +288,7 @@ impl Program {
         let _ = stall::remove_file(&self.record);
         let _ = spawn_blocking(move || log_pipe::flush(&output)).await;
         if ended.is_ok() && self.reports_leftovers {
-            leaseward_os::internal::spawn(report_leftovers(tree, self.step, self.label.clone(), log));
+            leaseward_os::spawn(report_leftovers(tree, self.step, self.label.clone(), log));
         }
 
         let (outcome, description) = match ended {

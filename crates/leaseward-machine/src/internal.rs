@@ -5,16 +5,17 @@ pub mod fuzzing;
 
 use std::collections::BTreeMap;
 
-use leaseward_state::internal::{CheckKind, StandbyOrder};
 use leaseward_state::server::Exit;
+use leaseward_state::standby::{CheckKind, StandbyOrder};
 use leaseward_state::{FencingToken, ServerName};
 use tokio::sync::watch;
 
 pub use crate::doctor::attack::unit::attack_units;
 pub use crate::doctor::unit::check as check_unit;
-pub use crate::files::DURABLE_LINK;
-pub use crate::files::JOBS_DIR;
-use crate::files::{self, CauseRecord, Files};
+use crate::files::{
+    CauseRecord, Files, {self},
+};
+pub use crate::files::{DURABLE_LINK, JOBS_DIR};
 use crate::guarded::{GuardOrder, Guarded};
 pub use crate::hook::{kill_fence_leftovers, run_fence_until};
 pub use crate::job::{Job, JobExit};
@@ -43,7 +44,7 @@ pub fn unit_guards(supervisor: &Supervisor) -> UnitGuards {
 }
 
 /// Tells a supervisor which timeouts the servers in these orders leave to their units.
-pub fn inherit_timeouts(supervisor: &Supervisor, orders: &leaseward_state::internal::UnitOrders) {
+pub fn inherit_timeouts(supervisor: &Supervisor, orders: &leaseward_state::unit::UnitOrders) {
     supervisor
         .inherited
         .send_replace(orders.servers.iter().map(|(unit, server)| (unit.clone(), server.inherited)).collect());

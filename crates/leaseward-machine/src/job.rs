@@ -11,14 +11,16 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::server::{Exit, ServerSpec};
 use leaseward_state::timer::TimerSpec;
 use leaseward_state::{FencingToken, LeaseName};
 use tokio::time::{sleep, timeout};
 
 use crate::Result;
-use crate::files::{self, ExitRecord, Files, LiveRecord};
+use crate::files::{
+    ExitRecord, Files, LiveRecord, {self},
+};
 use crate::guarded::{GuardOrder, Guarded};
 use crate::limits::{LOG_FLUSH_POLL, LOG_FLUSH_WAIT};
 use crate::os::clock::{BootInstant, boot_id};

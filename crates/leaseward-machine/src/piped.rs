@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::process::ExitStatus;
 
-use leaseward_os::internal::{Account, Tail, clean_command};
+use leaseward_os::{Account, Tail, clean_command};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;

@@ -25,21 +25,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::spawn_blocking;
-use leaseward_state::internal::{program_name, without_credentials};
+use leaseward_os::spawn_blocking;
 use leaseward_state::server::{Hook, HookStep, ServerKind, ServerSpec};
+use leaseward_state::text::{program_name, without_credentials};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tracing::warn;
 
 use crate::address::Addresses;
-use crate::files::{self, Files};
+use crate::files::{
+    Files, {self},
+};
 use crate::hook::outcome::HookOutcome;
 use crate::hook::{Program, kill_leftovers};
 use crate::limits::OCF_CLEANUP_MIN;
-use crate::os::cgroup;
 use crate::os::clock::BootInstant;
-use crate::os::stall;
+use crate::os::{cgroup, stall};
 use crate::shim::ocf::Cleanup;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{DEFAULT_PATH, launch, lease_variables, ocf};

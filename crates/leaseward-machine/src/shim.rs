@@ -31,7 +31,9 @@ mod timer;
 pub(crate) mod unfenced;
 mod unit;
 
-use std::io::{self, IoSliceMut, Read};
+use std::io::{
+    IoSliceMut, Read, {self},
+};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
@@ -46,7 +48,7 @@ use crate::shim::protocol::{Order, PassedFd, Reply};
 pub use entry::main;
 
 pub(crate) use exec::{environment, lease_variables};
-pub(crate) use leaseward_os::internal::DEFAULT_PATH;
+pub(crate) use leaseward_os::DEFAULT_PATH;
 
 /// The connection to the process that started the shim, with the standard input that it passed, if any.
 pub(super) struct Channel {

@@ -30,8 +30,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::{TaskSet, spawn};
-use leaseward_state::internal::Extension;
+use leaseward_os::{TaskSet, spawn};
+use leaseward_state::extension::Extension;
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{Certificate, Connection, Exit, HookStep, ServerSpec};
 use leaseward_state::token::FencingToken;

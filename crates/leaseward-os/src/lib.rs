@@ -14,19 +14,15 @@ mod tcp;
 #[cfg(feature = "tls")]
 mod trust;
 
-/// Unstable items for Leaseward's own crates.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::backoff::Backoff;
-    #[cfg(feature = "command")]
-    pub use crate::command::{
-        Account, Credentials, DEFAULT_PATH, Tail, clean_command, exits_within, find_user, kill_group, one_line,
-    };
-    pub use crate::dns::{CachedName, format_addresses, parse_addresses};
-    pub use crate::file::{Durability, Replacement};
-    pub use crate::socket::SocketPath;
-    pub use crate::task::{Blocking, TaskSet, spawn, spawn_blocking, spawn_on};
-    pub use crate::tcp::{SendState, limit_unsent};
-    #[cfg(feature = "tls")]
-    pub use crate::trust::{Trust, client_builder, parse_certificates, read_certificates};
-}
+pub use backoff::Backoff;
+#[cfg(feature = "command")]
+pub use command::{
+    Account, Credentials, DEFAULT_PATH, Tail, clean_command, exits_within, find_user, kill_group, one_line,
+};
+pub use dns::{CachedName, format_addresses, parse_addresses};
+pub use file::{Durability, Replacement};
+pub use socket::SocketPath;
+pub use task::{Blocking, TaskSet, spawn, spawn_blocking, spawn_on};
+pub use tcp::{SendState, limit_unsent};
+#[cfg(feature = "tls")]
+pub use trust::{Trust, client_builder, parse_certificates, read_certificates};

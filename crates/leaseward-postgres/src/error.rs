@@ -3,7 +3,7 @@
 use std::error::Error as _;
 
 use leaseward_state::Code;
-use leaseward_state::internal::plain_tls_error;
+use leaseward_state::plain_errors::plain_tls_error;
 use tokio_postgres::error::SqlState;
 
 /// Why the database cannot be used. The text never contains the password.

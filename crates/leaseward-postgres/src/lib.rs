@@ -41,18 +41,12 @@ pub use self::schema::SCHEMA_VERSION;
 pub use self::snapshot::PIECE_BYTES;
 pub use self::tables::{BULK_WITHIN, Tables};
 
-/// Unstable items for Leaseward's other crates.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::database::{
-        can_authenticate, certificate_expiry, exemption, inherited_options, keep_addresses_in, set_exempt,
-    };
-    pub use crate::lock::is_head_locked;
-    #[cfg(feature = "simulation")]
-    pub use crate::model::{DatabaseModel, ModelRoute};
-    pub use crate::survey::survey;
-    pub use crate::tables::set_attempt_timeout;
-    pub use crate::target::complete_url;
-    #[cfg(feature = "fuzzing")]
-    pub use crate::target::fuzzing::{fuzz_connection_string, fuzz_database_certificate, fuzz_host_names, fuzz_pgpass};
-}
+pub use database::{can_authenticate, certificate_expiry, exemption, inherited_options, keep_addresses_in, set_exempt};
+pub use lock::is_head_locked;
+#[cfg(feature = "simulation")]
+pub use model::{DatabaseModel, ModelRoute};
+pub use survey::survey;
+pub use tables::set_attempt_timeout;
+pub use target::complete_url;
+#[cfg(feature = "fuzzing")]
+pub use target::fuzzing::{fuzz_connection_string, fuzz_database_certificate, fuzz_host_names, fuzz_pgpass};

@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Row};

@@ -24,7 +24,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::select_ok;
 use futures_util::stream::FuturesUnordered;
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::config::{SslMode, TargetSessionAttrs};
 use tokio_postgres::error::SqlState;

@@ -41,48 +41,40 @@ pub mod transport;
 pub mod wire;
 mod yielding;
 
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+
+pub use crate::runtime::duplex::Socket;
+use connector::Connector;
+#[cfg(feature = "server")]
+pub use executor::{Executor, Executors};
+#[cfg(feature = "server")]
+pub use greeting::is_from_a_cluster;
+pub use opening::Opening;
+pub use path::{Path, allowance, until_allowed};
 pub use progress::BytesReceived;
+pub use resolver::{ADDRESSES_FILE, keep_addresses_in, last_known};
+#[cfg(feature = "server")]
+pub use slots::lending::borrowing_slots;
+#[cfg(feature = "server")]
+pub use slots::shares::{Traffic, local_slots};
+#[cfg(feature = "server")]
+pub use throttle::Throttle;
+pub use wire::idle::IdlePoll;
+pub use yielding::Yielding;
 
-/// Unstable items for the other Leaseward crates.
-#[doc(hidden)]
-pub mod internal {
-    use super::connector::Connector;
-    #[cfg(feature = "server")]
-    pub use super::executor::{Executor, Executors};
-    #[cfg(feature = "server")]
-    pub use super::greeting::is_from_a_cluster;
-    pub use super::opening::Opening;
-    pub use super::path::{Path, allowance, until_allowed};
-    pub use super::resolver::{ADDRESSES_FILE, keep_addresses_in, last_known};
-    #[cfg(feature = "server")]
-    pub use super::slots::lending::borrowing_slots;
-    #[cfg(feature = "server")]
-    pub use super::slots::shares::{Traffic, local_slots};
-    #[cfg(feature = "server")]
-    pub use super::throttle::Throttle;
-    pub use super::wire::idle::IdlePoll;
-    pub use super::yielding::Yielding;
-    pub use crate::runtime::duplex::Socket;
-
-    /// Resolves a peer's name in the background, so that even the first connection to it works during a DNS outage.
-    pub fn prefetch(connector: &Connector, address: &str) {
-        if !matches!(connector, Connector::Custom(_)) {
-            last_known(address);
-        }
-    }
-
-    /// Returns the user that owns the client's socket in the text of `/proc/net/tcp`.
-    #[cfg(feature = "simulation")]
-    #[must_use]
-    pub fn socket_owner(table: &str, client: std::net::SocketAddr, server: std::net::SocketAddr) -> Option<u32> {
-        super::origin::owner_in(table, client, server)
+/// Resolves a peer's name in the background, so that even the first connection to it works during a DNS outage.
+pub fn prefetch(connector: &Connector, address: &str) {
+    if !matches!(connector, Connector::Custom(_)) {
+        last_known(address);
     }
 }
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
-
-#[doc(hidden)]
-pub use BytesReceived as BytesHeard;
+/// Returns the user that owns the client's socket in the text of `/proc/net/tcp`.
+#[cfg(feature = "simulation")]
+#[must_use]
+pub fn socket_owner(table: &str, client: std::net::SocketAddr, server: std::net::SocketAddr) -> Option<u32> {
+    origin::owner_in(table, client, server)
+}
 
 /// Returns whether an address belongs to this machine, so that it can be bound.
 #[must_use]

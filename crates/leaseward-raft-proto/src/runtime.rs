@@ -23,15 +23,11 @@ use std::pin::Pin;
 /// uses, is compiled again in each crate that awaits it.
 pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Unstable items for the other Leaseward crates.
-#[doc(hidden)]
-pub mod internal {
-    /// Returns whether this thread runs a simulated host, which has no other threads.
-    #[must_use]
-    pub fn is_simulated() -> bool {
-        cfg_select! {
-            feature = "simulation" => super::simulation::host().is_some(),
-            _ => false,
-        }
+/// Returns whether this thread runs a simulated host, which has no other threads.
+#[must_use]
+pub fn is_simulated() -> bool {
+    cfg_select! {
+        feature = "simulation" => simulation::host().is_some(),
+        _ => false,
     }
 }

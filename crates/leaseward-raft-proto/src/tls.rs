@@ -49,16 +49,13 @@ pub use self::{
 
 /// Unstable items for Leaseward's other crates.
 #[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod internal {
-    pub use super::bridge::locks_out_openssl;
-    pub use super::chain::{CaValidity, authority_chain, lacks_root, validity_of};
-    pub use super::config::presented_chain;
-    pub use super::etcd::{accept_etcd_client, client_certificate};
+pub use bridge::locks_out_openssl;
+pub use chain::{CaValidity, authority_chain, lacks_root, validity_of};
+pub use config::presented_chain;
+pub use etcd::{accept_etcd_client, client_certificate};
 
-    /// Parses a machine's certificate from DER, without verifying it.
-    #[must_use]
-    pub fn parse_certificate(der: &[u8]) -> Option<super::Certificate> {
-        super::Certificate::parse(der).ok()
-    }
+/// Parses a machine's certificate from DER, without verifying it.
+#[must_use]
+pub fn parse_certificate(der: &[u8]) -> Option<Certificate> {
+    Certificate::parse(der).ok()
 }

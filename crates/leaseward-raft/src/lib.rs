@@ -39,24 +39,20 @@ pub use types::{NodeId, NodeInfo, VotingEligibility};
 #[doc(hidden)]
 pub use legacy::*;
 
-/// Items that only Leaseward's own crates use. They can change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::consensus::benchmark::apply_encoded;
-    pub use crate::database::exemption::inherit_exemption;
-    pub use crate::hosting::Hosting;
-    pub use crate::replica::health::credentials::{note_refusal, note_token_use};
-    pub use crate::replica::health::marker::{former_peers, save_former_peers, successor_in};
-    pub use crate::replica::membership::founding::{Listed, check_no_cluster, probe_listed};
-    pub use crate::replica::membership::readiness::Unready;
-    pub use crate::replica::membership::sites::Site;
-    pub use crate::replica::restore::peers::Peers;
-    pub use crate::replica::restore::unfinished::{AWAITS_INIT, OldNode};
-    pub use crate::replica::stats::{bulk_bytes_sent, network_allowance, set_renewal_gap, set_unreachable};
-    pub use crate::replica::survivor::peers_of;
-    pub use crate::replica::unopened::refuse_peers;
-    pub use crate::replica::{check_ready, exclusion, hosting_of};
-}
+pub use consensus::benchmark::apply_encoded;
+pub use database::exemption::inherit_exemption;
+pub use hosting::Hosting;
+pub use replica::health::credentials::{note_refusal, note_token_use};
+pub use replica::health::marker::{former_peers, save_former_peers, successor_in};
+pub use replica::membership::founding::{Listed, check_no_cluster, probe_listed};
+pub use replica::membership::readiness::Unready;
+pub use replica::membership::sites::Site;
+pub use replica::restore::peers::Peers;
+pub use replica::restore::unfinished::{AWAITS_INIT, OldNode};
+pub use replica::stats::{bulk_bytes_sent, network_allowance, set_renewal_gap, set_unreachable};
+pub use replica::survivor::peers_of;
+pub use replica::unopened::refuse_peers;
+pub use replica::{check_ready, exclusion, hosting_of};
 
 /// Log targets under which openraft reports every failed attempt to reach a peer, dozens of times a second. Fatal
 /// errors of the core are logged under other targets.

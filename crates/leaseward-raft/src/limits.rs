@@ -37,7 +37,7 @@ pub const BATCH_BYTES_MAX: usize = 256 << 10;
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 
 /// The size limit for a command of the key-value store: the largest request, and the names of its fields.
-pub(crate) const KEY_COMMAND_BYTES_MAX: usize = leaseward_state::internal::kv::REQUEST_BYTES_MAX + (256 << 10);
+pub(crate) const KEY_COMMAND_BYTES_MAX: usize = leaseward_state::kv::REQUEST_BYTES_MAX + (256 << 10);
 
 /// Commands that may be queued on a leader. Beyond it, proposals are refused as overload.
 pub const PROPOSALS_WAITING_MAX: usize = 65_536;

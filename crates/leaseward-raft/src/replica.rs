@@ -45,7 +45,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_state::{MachineName, Revision, Term, UnixMillis};
 use tokio::sync::watch;
 

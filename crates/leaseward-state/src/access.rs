@@ -31,6 +31,10 @@ use crate::token::UnixMillis;
 #[doc(hidden)]
 pub use Permission as Need;
 
+pub use apply::signed_in;
+pub use command::{CreateKeyToken, KEYS_READ_ROLE, KEYS_ROLE};
+pub use sign_in::{SignInCommand, SignInSecret, SignInStep};
+
 /// A set of permissions. Stored by position, so new variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {

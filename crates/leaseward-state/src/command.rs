@@ -42,6 +42,9 @@ pub use self::parts::{Condition, OpenMachine};
 pub use crate::config::command::PublishSet;
 pub use crate::lease::command::Acquire;
 pub use crate::server::command::{Assign, ServerReport};
+pub use depth::is_decodable;
+pub use named::{create_key_token, create_token, is_key_traffic};
+pub use names::check_names;
 
 /// What a command leads to: a reply, or a refusal after which nothing has changed.
 pub(crate) type Outcome = Result<Reply, Refusal>;

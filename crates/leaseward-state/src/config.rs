@@ -42,7 +42,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use self::extension::SetExtension;
 use self::program::ProgramSync;
 use self::set::{ConfigSet, ForgottenSet, MemberReport};
 use crate::limits::{PATH_BYTES_MAX, PATH_PART_BYTES_MAX};
@@ -537,6 +536,12 @@ impl SyncState {
 // Released paths of modules that live elsewhere.
 #[doc(hidden)]
 pub use render_inputs as terms;
+
+pub use extension::SetExtension;
+pub use inputs::poll::{InputsPoll, InputsView};
+pub use inputs::{InputReads, KeysFault, MachineInput, PlacedInput, TableReads, TemplateInputs};
+pub use places::{ReportPlaces, SetPlaces};
+pub use poll::EarlierVersionPoll;
 
 /// The config sets, and the reports of their members and watchers.
 #[derive(Debug, Clone, Default)]

@@ -2,13 +2,14 @@
 
 use std::assert_matches;
 
+use crate::config::SetExtension;
 use crate::doc::Doc;
+use crate::extension::Extension;
 use crate::feature::FEATURE_LEVEL;
-use crate::internal::{Extension, ServerExtension, ServiceExtension, SetExtension, TimerExtension};
 use crate::record::RecordKey;
-use crate::server::{Announce, FloatingAddress, ServerSpec};
-use crate::service::{MigrationPolicy, ServiceAction, ServiceSpec};
-use crate::timer::{Schedule, TimerCommand, TimerSpec};
+use crate::server::{Announce, FloatingAddress, ServerExtension, ServerSpec};
+use crate::service::{MigrationPolicy, ServiceAction, ServiceExtension, ServiceSpec};
+use crate::timer::{Schedule, TimerCommand, TimerExtension, TimerSpec};
 use crate::{Command, Entry, Refusal, Reply, State, Term};
 
 /// Applies a command, and reloads the state from its records.
@@ -100,8 +101,10 @@ fn unprobed_address_is_stored_only_if_the_server_has_it() {
 
 #[test]
 fn only_specs_with_added_settings_are_withheld_from_an_old_agent() {
-    use crate::internal::{Extended, MachinePoll, MachineView, OrderedSpec, Orders, Respond, SetOrder};
-    use crate::order::{Action, Order};
+    use crate::extended::{Extended, Orders};
+    use crate::machine::{MachinePoll, MachineView, SetOrder};
+    use crate::order::{Action, Order, OrderedSpec};
+    use crate::poll::Respond;
 
     let state = &mut cluster(FEATURE_LEVEL);
     for (put, added) in puts(true) {

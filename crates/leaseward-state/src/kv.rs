@@ -37,6 +37,19 @@ use crate::record::stored::{DocRow, stored};
 use crate::table::{Single, Table};
 use crate::token::{ClusterMillis, Revision, SessionId};
 
+pub use crate::limits::keys::{
+    HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX, KEY_LEASES_MAX, KEY_TTL_SECONDS, QUOTA_BYTES, QUOTA_BYTES_MAX,
+    RECORD_OVERHEAD_BYTES, REQUEST_BYTES_MAX, TXN_DEPTH_MAX, TXN_OPS_MAX,
+};
+pub use access::KeyAccess;
+pub use command::{ImportStep, KvCommand, granted_ttl};
+pub use error::KvError;
+pub use poll::{KeyChangesPoll, KeyCursor, KeyPage, KeysPoll};
+pub use query::{Changes, KeyEvent, KvUsage, OpResult, RangeResult, TxnResult};
+pub use reply::{TxnOutcome, number_of};
+pub use spec::{Bytes, KeyRange, KeyValue};
+pub use txn::{Compare, Delete, Op, Put, Range, Relation, SortBy, Target, Txn};
+
 document! {
     /// The store's counters and settings.
     struct Head {

@@ -22,6 +22,8 @@ use crate::name::LeaseName;
 use crate::table::{Single, Table};
 use crate::token::{ClusterMillis, FencingToken, Revision, SessionId, UnixMillis};
 
+pub use command::LeaseCommand;
+
 /// A lease that is held, delayed or waited for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {

@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use self::drain::{DrainOutcome, DrainProgress};
 use crate::label::{IgnoredLabels, LabelSources};
 use crate::name::MachineName;
 use crate::network::NetworkReport;
@@ -26,6 +25,18 @@ use crate::server::FenceLevel;
 use crate::session::Incarnation;
 use crate::table::Table;
 use crate::token::{Revision, SessionId, UnixMillis};
+
+pub use backups::{BackupFile, BackupReport};
+pub use command::MachineCommand;
+pub use disk::{DiskFault, DiskFaults, ReportDisks};
+pub use drain::{DrainCommand, DrainOutcome, DrainProgress};
+pub use fence::FenceRun;
+pub use fence::query::{Return, awaited_return, fence_run, fence_runs};
+pub use host::HostConflict;
+pub use poll::{MachinePoll, MachineView, NodeHealth, NodeHealthPoll, SetOrder, VersionOrder};
+pub use query::{host_conflicts, unconfirmed_claim};
+pub use reset::query::ResetObstacle;
+pub use reset::{Reset, ResetStep};
 
 /// The label of machines that are reached by ssh, and its value there.
 pub const MANAGER_LABEL: (&str, &str) = ("manager", "ssh");

@@ -26,14 +26,18 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use self::notification::{EventKind, Notification};
-use self::quorum::QuorumLoss;
-use self::spec::ReceiverSpec;
 use crate::doc::document;
 use crate::feature::{NOTIFICATIONS, PROBLEMS};
-use crate::name::ReceiverName;
 use crate::table::{Single, Table};
 use crate::token::{Revision, UnixMillis};
+
+pub use crate::name::receiver::ReceiverName;
+pub use command::{NotifyCommand, Observation};
+pub use notification::{EventKind, Notification, Opening};
+pub use problem::{Problem, Urgency};
+pub use query::{Delivery, announced_problems, delivery_after, is_new_loss, quorum_losses, recorded_problems};
+pub use quorum::{QuorumLoss, RenewalGap};
+pub use spec::{Format, ReceiverSpec};
 
 document! {
     /// The status of a receiver. Only `test` may hold a secret, in a command's output.

@@ -18,6 +18,8 @@ use crate::state::State;
 use crate::token::FencingToken;
 use crate::unit::query::timeouts::ordered_grace_ms;
 
+pub use crate::legacy::withheld::OrderedSpec;
+
 /// What an agent should do with one server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {

@@ -14,6 +14,9 @@ use crate::name::MachineName;
 use crate::table::{Single, Table};
 use crate::token::UnixMillis;
 
+pub use history::{HistoryLimits, KeyHistory, SetKeyHistory};
+pub use query::{history_limits, key_history};
+
 /// The default of [`Policy::voters_min`]. [`Policy::default`] has 1, from which the logs of older clusters start.
 pub const VOTERS_MIN_DEFAULT: u32 = 3;
 

@@ -48,18 +48,29 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::relations::Relations;
-use self::spec::ServerExtension;
 use crate::name::{MachineName, ServerName};
 use crate::policy::Pause;
 use crate::table::Table;
 use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
 
+pub use delegation::{delegate, escape_warning, unit_delegate};
+pub use durations::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
+pub use held_mounts::query::{MountPin, failed_move, held_on, mount_pin};
+pub use instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name};
+pub use marks::{HeldMounts, ServerCommand};
 pub use options::{CheckContext, OcfResource, Reload, ServerKind, ServerOptions};
+pub use poll::TeardownPoll;
+pub use proof::{StuckInstance, fence_error, grace_runs, server_grace_ms, stuck_instance};
+pub use query::{is_pruned, is_serving, resumes_on};
+pub use rearrange::{Departure, PlannedMove, Rearrange, Violation};
+pub use retry::Retrying;
+pub use retry::query::{failure_budget, failure_of, has_failure_limit, is_retried, retrying};
 pub use signal::SignalName;
 pub use spec::{
-    Announce, Failback, FloatingAddress, HealthCheck, Hook, HookStep, ManagerKind, Mount, Probe, ResourceLimits,
-    RestartPolicy, ServerSpec,
+    Announce, Failback, FloatingAddress, HealthCheck, Hook, HookStep, InheritedTimeouts, ManagerKind, Mount, Probe,
+    ResourceLimits, RestartPolicy, ServerExtension, ServerSpec,
 };
+pub use survivor::Survivor;
 
 #[doc(hidden)]
 pub use FailoverTarget as Heir;

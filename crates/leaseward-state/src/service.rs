@@ -32,8 +32,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::guard::ServiceGuard;
-use self::replication::Replication;
-use self::spec::ServiceExtension;
 use crate::doc::document;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::table::Table;
@@ -41,6 +39,12 @@ use crate::token::{ClusterMillis, FencingToken, Revision, UnixMillis};
 
 pub use self::command::{ServiceAction, ServiceChange, ServiceCommand, ServiceEvent, ServiceReport};
 pub use self::spec::{MigrationPolicy, ServiceCheck, ServiceSpec};
+pub use poll::ServicePoll;
+pub use query::{service_crashes, service_is_retried};
+pub use replication::command::{DutyResult, ReplicaAction, ReplicaCommand};
+pub use replication::poll::{Repeat, ReplicaOrder, ReplicaPoll, ReplicaView};
+pub use replication::{Duty, HostRun, Position, Primary, ReplicaRecord, Replication, Switchover};
+pub use spec::{ReplicaHook, ServiceExtension};
 
 /// A service as the cluster knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

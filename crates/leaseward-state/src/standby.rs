@@ -21,12 +21,16 @@ pub(crate) mod spec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use self::spec::CheckKind;
 use crate::doc::document;
 use crate::feature::{PREFERENCES, PROOFS, REPLICAS};
 use crate::name::{MachineName, ServerName};
 use crate::table::Table;
 use crate::token::{ClusterMillis, Revision};
+
+pub use command::ReportStandby;
+pub use poll::{PreferencePoll, StandbyOrder, StandbyPoll, check_orders};
+pub use query::{Standby, check_result};
+pub use spec::{CheckKind, StandbyCheck};
 
 document! {
     /// The check of one server.

@@ -24,6 +24,8 @@ use crate::table::Single;
 use crate::token::{ClusterMillis, Generation, Revision, UnixMillis};
 
 pub use crate::config::set::{ConfigSet, ForgottenSet};
+pub use records::{Touched, estimated_records};
+pub use replies::expires_more_replies;
 
 /// What an entry did.
 #[derive(Debug, Clone, PartialEq, Eq)]

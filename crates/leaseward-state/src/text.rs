@@ -6,6 +6,9 @@ pub(crate) mod shell;
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
 
+pub use redact::{HIDDEN, program_name, public_reason, without_credentials, without_stored_arguments};
+pub use shell::{shell_quoted, shell_word};
+
 /// Returns whether a character can end a line, control a terminal or reorder the text around it, or is illegal in YAML.
 ///
 /// Joiners and variation selectors are not included, because Persian text and emoji need them.

@@ -31,8 +31,6 @@ use std::sync::Arc;
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
-use self::change::ScheduleChange;
-use self::spec::TimerExtension;
 use crate::doc::document;
 use crate::feature::TEMPLATE_INPUTS;
 use crate::name::{MachineName, TimerName};
@@ -42,6 +40,10 @@ use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
 
 pub use self::command::{AttemptReport, Start, Step, TimerCommand, TimerEvent};
 pub use self::spec::{Misfire, Schedule, TimerSpec};
+pub use change::{EndedSchedule, ScheduleChange};
+pub use command::StopRun;
+pub use poll::{TimerPoll, TimerStopsPoll};
+pub use spec::TimerExtension;
 
 /// A timer's definition and progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -31,12 +31,21 @@ use std::sync::Arc;
 
 use self::disks::DiskIndex;
 use self::mounts::{DiskCheck, DiskClaim, MachineMounts, ServerDisks};
-use self::timeouts::UnitTimeouts;
 use crate::doc::document;
 use crate::feature::{SHARED_HOSTS, UNITS};
 use crate::name::{MachineName, ServerName};
 use crate::table::Table;
 use crate::token::ClusterMillis;
+
+pub use crate::legacy::markers::{UNIT_STOPPED, UNIT_UPGRADING, unit_downtime};
+pub use command::{ReportMounts, ReportUnits};
+pub use mounts::{DiskIdentity, FoundMount, MountStatus, MountStatuses, is_exclusive_disk, is_multi_mount_type};
+pub use poll::{MountOrder, UnitOrders, UnitServer, UnitsPoll};
+pub use query::mounts::{StrayMount, disk_servers, stray_mounts};
+pub use query::timeouts::{inherited_timeouts, timed_spec};
+pub use query::{UNIT_GRACE_MS, UnitObstacle, unit_obstacle, unit_of, unit_reports, unit_servers, unit_wait};
+pub use spec::{check_name as check_unit_name, check_unit};
+pub use timeouts::UnitTimeouts;
 
 document! {
     /// What an agent has found out about a unit. The default means that the machine can run it.

@@ -59,24 +59,20 @@ pub use store::{BlobStore, stored};
 
 use leaseward_state::config::Digest;
 
-/// Unstable items for Leaseward's other crates.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::fs::acl::Acl;
-    #[cfg(feature = "fuzzing")]
-    pub use crate::fuzzing::{fuzz_member_file, fuzz_overlays};
-    pub use crate::install::tree::retired::ReplacedTree;
-    #[cfg(feature = "fuzzing")]
-    pub use crate::member::template::fuzzing::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
-    pub use crate::member::template::preview::{RenderedPreview, render_preview, render_version};
-    pub use crate::member::template::syntax::has_syntax;
-    pub use crate::origin::Origin;
-    pub use crate::patterns::exclude::skip_ignored_special_files;
-    pub use crate::scan::modes::{narrow_modes, narrow_scanned, narrowed_mode, private_mode};
-    pub use crate::scan::top::{SourceKind, SourceTop, mode_within};
-    pub use crate::scan::{paths_with_acl, resolve_source};
-    pub use crate::work_files::is_work_file;
-}
+pub use fs::acl::Acl;
+#[cfg(feature = "fuzzing")]
+pub use fuzzing::{fuzz_member_file, fuzz_overlays};
+pub use install::tree::retired::ReplacedTree;
+#[cfg(feature = "fuzzing")]
+pub use member::template::fuzzing::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
+pub use member::template::preview::{RenderedPreview, render_preview, render_version};
+pub use member::template::syntax::has_syntax;
+pub use origin::Origin;
+pub use patterns::exclude::skip_ignored_special_files;
+pub use scan::modes::{narrow_modes, narrow_scanned, narrowed_mode, private_mode};
+pub use scan::top::{SourceKind, SourceTop, mode_within};
+pub use scan::{paths_with_acl, resolve_source};
+pub use work_files::is_work_file;
 
 /// Returns the digest of the empty manifest, which is the base of a set's first version.
 #[must_use]

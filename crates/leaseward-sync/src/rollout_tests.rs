@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward_state::command::{OpenMachine, PublishSet, Reply};
-use leaseward_state::config::Digest;
 use leaseward_state::config::rollout::{Pin, RolloutAction};
 use leaseward_state::config::spec::{DrainRule, SetSpec};
+use leaseward_state::config::{Digest, ReportPlaces, SetPlaces};
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::{ReportPlaces, SetPlaces};
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, Request, SessionId, Term, UnixMillis};

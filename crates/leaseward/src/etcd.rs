@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use leaseward_core::{Cluster, Result};
-use leaseward_etcd::internal::Endpoint;
+use leaseward_etcd::Endpoint;
 use leaseward_http::HttpServer;
 
 /// Serves the etcd v3 API over gRPC and JSON in the background, with the node's certificate and the same access rules as
@@ -16,7 +16,7 @@ pub async fn serve(cluster: &Cluster, listen: SocketAddr) -> Result<HttpServer> 
     let started =
         leaseward_http::internal::serve_with_embedded_node(cluster, listen, |voter, (listener, listen), stop| {
             let endpoint = Endpoint { listen, advertise: None, allows_tls12: false };
-            leaseward_etcd::internal::serve(voter.replica().clone(), listener, endpoint, stop)
+            leaseward_etcd::serve(voter.replica().clone(), listener, endpoint, stop)
         });
     started.await
 }

@@ -1,6 +1,6 @@
 //! The tar files of `config publish --tar`. They are validated in memory and never unpacked.
 
-use leaseward_cli::internal::fuzzing::tar_file;
+use leaseward_cli::fuzzing::tar_file;
 use tar::{Builder, EntryType, Header};
 
 const BLOCK_BYTES: usize = 512;

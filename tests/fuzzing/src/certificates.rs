@@ -1,9 +1,8 @@
 //! Machine certificates, CA chains and keys, in DER and in PEM.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use leaseward_postgres::internal::fuzz_database_certificate;
-use leaseward_raft_proto::tls::internal::{authority_chain, lacks_root, parse_certificate};
-use leaseward_raft_proto::tls::{Key, Signer, to_pem};
+use leaseward_postgres::fuzz_database_certificate;
+use leaseward_raft_proto::tls::{Key, Signer, authority_chain, lacks_root, parse_certificate, to_pem};
 use leaseward_state::config::Digest;
 use leaseward_state::tls::Authority;
 

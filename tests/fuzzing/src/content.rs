@@ -6,10 +6,9 @@ use std::path::Path;
 use leaseward_raft::codec;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
-use leaseward_sync::EncodedManifest;
 use leaseward_sync::format::patch::{Outline, Part};
 use leaseward_sync::format::{delta, frame, manifest};
-use leaseward_sync::internal::fuzz_overlays;
+use leaseward_sync::{EncodedManifest, fuzz_overlays};
 
 use crate::recorded::golden;
 

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use leaseward_raft::codec;
+use leaseward_state::doc::Doc;
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::{Doc, NamedPoll};
+use leaseward_state::named_polls::NamedPoll;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{ClusterMillis, Command, Entry, State, Term, UnixMillis};
 

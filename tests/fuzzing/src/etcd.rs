@@ -3,11 +3,13 @@
 use std::assert_matches;
 use std::sync::LazyLock;
 
-use leaseward_etcd::internal::messages::{self as pb, Message};
-use leaseward_etcd::internal::{Format, Splitter, rewrite_authority, transaction};
+use leaseward_etcd::messages::{
+    Message, {self as pb},
+};
+use leaseward_etcd::{Format, Splitter, rewrite_authority, transaction};
 use leaseward_raft::codec;
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::kv::{KvCommand, KvError, Op, Put, Txn, TxnOutcome};
+use leaseward_state::kv::{KvCommand, KvError, Op, Put, Txn, TxnOutcome};
 use leaseward_state::{ClusterMillis, Command, Entry, Reply, State, Term, UnixMillis};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,10 +1,12 @@
 //! What an agent reads from its machine: packets, kernel tables, environment files, probes, shims and SSH output.
 
-use leaseward_cli::internal::fuzzing::route_table;
-use leaseward_core::internal::fuzzing::{self as ssh, readiness_text};
+use leaseward_cli::fuzzing::route_table;
+use leaseward_core::internal::fuzzing::{
+    readiness_text, {self as ssh},
+};
 use leaseward_machine::internal::fuzzing as machine;
-use leaseward_raft_proto::net::internal::socket_owner;
-use leaseward_state::internal::Position;
+use leaseward_raft_proto::net::socket_owner;
+use leaseward_state::service::Position;
 
 pub(crate) fn run(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);

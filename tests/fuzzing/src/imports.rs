@@ -3,9 +3,7 @@
 use std::io;
 
 use leaseward_http::internal::{Kind, SpecSource, validate_specs};
-use leaseward_import::internal::{
-    Import, ImportError, Includes, Machine, Outcome, Source, import_keepalived, import_pacemaker,
-};
+use leaseward_import::{Import, ImportError, Includes, Machine, Outcome, Source, import_keepalived, import_pacemaker};
 
 fn source(bytes: &[u8]) -> Source {
     Source { path: "fuzzed".to_owned(), bytes: bytes.to_vec() }

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Key;
-use leaseward_sync::internal::{Acl, fuzz_member_file};
+use leaseward_sync::{Acl, fuzz_member_file};
 
 use crate::content::tree;
 

@@ -1,6 +1,6 @@
 //! PostgreSQL connection strings in both of libpq's forms, `.pgpass` files, the address cache and certificate names.
 
-use leaseward_postgres::internal::{fuzz_connection_string, fuzz_host_names, fuzz_pgpass};
+use leaseward_postgres::{fuzz_connection_string, fuzz_host_names, fuzz_pgpass};
 
 const SEEDS: &[&str] = &[
     "postgresql://u:p%2F+@w@a,[::1]:6,c:7/d",

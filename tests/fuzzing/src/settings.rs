@@ -1,6 +1,6 @@
 //! The settings files, command lines, arguments and etcd responses that the CLI reads.
 
-use leaseward_cli::internal::fuzzing::{argument, command_line, etcd_response, settings_file};
+use leaseward_cli::fuzzing::{argument, command_line, etcd_response, settings_file};
 
 pub(crate) fn run(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };

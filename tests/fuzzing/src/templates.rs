@@ -3,7 +3,7 @@
 //! The input is never run as a template, because only the renderer's process limits bound a template's memory and
 //! stack. The first byte selects a fixed template, and the rest holds its variables `a`, `b` and `c`, separated by NUL.
 
-use leaseward_sync::internal::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
+use leaseward_sync::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
 
 /// Templates that must print `a` unchanged.
 const ROUND_TRIPS: [&str; 3] =

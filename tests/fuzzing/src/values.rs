@@ -5,10 +5,11 @@ use std::path::{Component, Path};
 use std::str::FromStr;
 
 use leaseward_state::access::Role;
+use leaseward_state::code::CodedError;
 use leaseward_state::config::Digest;
 use leaseward_state::config::hook::HookAction;
-use leaseward_state::internal::{CodedError, Position};
 use leaseward_state::server::{CheckContext, Hook, SignalName};
+use leaseward_state::service::Position;
 use leaseward_state::tls::MachineRole;
 use leaseward_state::{Code, LeaseName, MachineName, ServiceName, TimerName, value};
 

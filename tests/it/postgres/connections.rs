@@ -5,8 +5,7 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
-use leaseward_raft::postgres::Tables;
-use leaseward_raft::postgres::internal::{certificate_expiry, survey};
+use leaseward_raft::postgres::{Tables, certificate_expiry, survey};
 use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
 use leaseward_state::feature::{FEATURE_LEVEL, SAFE_DEFAULTS};
 use leaseward_state::propose::Propose as _;

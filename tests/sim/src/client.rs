@@ -14,7 +14,7 @@ use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft::runtime::random::{Source, between};
 use leaseward_state::command::{Condition, PublishSet};
 use leaseward_state::config::Digest;
-use leaseward_state::internal::kv::{KvCommand, Txn};
+use leaseward_state::kv::{KvCommand, Txn};
 use leaseward_state::{Command, Reply};
 use rand::RngCore;
 use tokio::sync::watch;

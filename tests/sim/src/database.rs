@@ -5,7 +5,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_raft::postgres::internal::ModelRoute;
+use leaseward_raft::postgres::ModelRoute;
 
 use crate::host::Host;
 

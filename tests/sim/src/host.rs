@@ -14,11 +14,13 @@ use std::time::Duration;
 
 use leaseward::SetName;
 use leaseward_raft::BoxedFuture;
-use leaseward_raft::net::internal::Socket;
+use leaseward_raft::net::Socket;
 use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::runtime::clock::ClockKind;
 use leaseward_raft::runtime::disk::Disk;
-use leaseward_raft::runtime::simulation::{self, Accept, SimDisk};
+use leaseward_raft::runtime::simulation::{
+    Accept, SimDisk, {self},
+};
 use leaseward_raft::storage::store::{MemoryStore, StateStore};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -28,7 +30,9 @@ use tokio::time::{Instant, advance, sleep};
 use crate::clocks::{At, Clocks, MS};
 use crate::files::Files;
 use crate::member;
-use crate::net::{self, Net};
+use crate::net::{
+    Net, {self},
+};
 use crate::trace::Trace;
 
 /// What a host runs.

@@ -1,7 +1,7 @@
 //! Disables safety rules one at a time to verify that the checks detect it.
 
 use leaseward_raft::rules::{Rule, break_rule};
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 
 /// A rule that is switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

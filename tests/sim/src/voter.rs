@@ -7,9 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
-use leaseward_failover::master::{self, LeaderClock};
+use leaseward_failover::master::{
+    LeaderClock, {self},
+};
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::postgres::internal::DatabaseModel;
+use leaseward_raft::postgres::DatabaseModel;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start, StartOptions, Timing, VotingEligibility};
 use leaseward_state::feature::FEATURE_LEVEL;

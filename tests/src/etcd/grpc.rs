@@ -3,7 +3,9 @@
 //! It never retries, reconnects or times out, so a caller sees exactly what the server did. It shares no framing code
 //! with Leaseward's server.
 
-use std::fmt::{self, Display};
+use std::fmt::{
+    Display, {self},
+};
 use std::marker::PhantomData;
 use std::net::SocketAddr;
 
@@ -11,7 +13,9 @@ use h2::client::{Builder, ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use hyper::body::Bytes;
 use hyper::{HeaderMap, Request};
-use leaseward_etcd::internal::messages::{self as pb, Message};
+use leaseward_etcd::messages::{
+    Message, {self as pb},
+};
 use percent_encoding::percent_decode;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;

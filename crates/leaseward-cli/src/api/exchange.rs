@@ -342,7 +342,7 @@ mod tests {
     use axum::http::HeaderMap;
     use axum::routing::{get, put};
     use leaseward_http::problem;
-    use leaseward_os::internal::SocketPath;
+    use leaseward_os::SocketPath;
     use leaseward_test_support::wait::until;
     use reqwest::StatusCode;
     use serde_json::{Value, json};

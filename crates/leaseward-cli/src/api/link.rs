@@ -15,11 +15,13 @@ use axum::http::Uri;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use leaseward_os::internal::SocketPath;
+use leaseward_os::SocketPath;
 use leaseward_raft::BoxedFuture;
 use leaseward_raft::limits::{CONNECT_TIMEOUT, HELLO_TIMEOUT, IDLE_TIMEOUT};
-use leaseward_raft::net::internal::{self as net, Yielding, allowance};
 use leaseward_raft::net::transport::Duplex;
+use leaseward_raft::net::{
+    Yielding, allowance, {self as net},
+};
 use leaseward_raft::tls::{ClientTls, Port, TlsError};
 use reqwest::{Body, Method, Request, RequestBuilder, Response};
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use axum::body::Bytes;
 use futures_util::future::BoxFuture;
 use leaseward_state::Code;
-use leaseward_state::internal::plain_type_error;
+use leaseward_state::plain_errors::plain_type_error;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Method, RequestBuilder};
 use serde::Serialize;

@@ -9,7 +9,7 @@ use std::fmt::{Display, Write};
 use std::str::FromStr;
 
 use leaseward_state::config::check_path;
-use leaseward_state::internal::notify::ReceiverName;
+use leaseward_state::notify::ReceiverName;
 use leaseward_state::{BadName, Code, LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName, TokenName};
 
 use crate::output::diagnostic::Diagnostic;

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::{Durability, Replacement};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::tokens::Secret;

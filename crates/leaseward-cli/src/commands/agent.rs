@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward::internal::OwnNode;
-use leaseward_os::internal::{TaskSet, spawn};
+use leaseward_os::{TaskSet, spawn};
 use leaseward_raft::Backend;
-use leaseward_raft::net::internal::{ADDRESSES_FILE, keep_addresses_in};
+use leaseward_raft::net::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::Key;

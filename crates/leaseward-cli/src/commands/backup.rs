@@ -4,19 +4,23 @@
 //! - A backup appears under its final name only when it is complete and durable.
 //! - Only its owner can read a backup, because config sets may hold secrets.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{
+    File, OpenOptions, {self},
+};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward::internal::{Checked, Progress, append_ca, examine, recover_in_place, rehearse, restore_with};
-use leaseward::voter::backup::{self, BackupError, Contents, Restored};
+use leaseward::voter::backup::{
+    BackupError, Contents, Restored, {self},
+};
 use leaseward_http::internal::BackupSurvey;
 use leaseward_http::model::Time;
-use leaseward_os::internal::spawn_blocking;
-use leaseward_raft::internal::{AWAITS_INIT, Hosting};
+use leaseward_os::spawn_blocking;
 use leaseward_raft::replica::restore::RESTORED_CA;
+use leaseward_raft::{AWAITS_INIT, Hosting};
 use leaseward_state::{Code, Generation, SetName};
 use serde_json::{Value, json};
 
@@ -25,7 +29,9 @@ use crate::args::{BackupCommand, SealCaArguments};
 use crate::commands::cert::short_id;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape::shell_word;
-use crate::output::printer::{self, Output, column, field, note, wide};
+use crate::output::printer::{
+    Output, column, field, note, wide, {self},
+};
 use crate::sealed_ca::{CaLock, unseal};
 use crate::session::Session;
 use crate::settings::Settings;

@@ -2,18 +2,16 @@
 //!
 //! Invariant: a CA's private key is never printed, and never sent in plaintext to another machine.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use leaseward_http::model::{
     CertificateRecord, InitCa, OwnCa, RenewCertificates, RequireTls, RevokeCertificate, RotateCa, TlsStatus,
 };
-use leaseward_os::internal::{Durability, Replacement};
-use leaseward_raft::tls::Signer;
-use leaseward_raft::tls::internal::lacks_root;
+use leaseward_os::{Durability, Replacement};
+use leaseward_raft::tls::{Signer, lacks_root};
 use leaseward_state::Code;
 use reqwest::Method;
 use serde::Serialize;
@@ -23,7 +21,9 @@ use crate::api::route::Route;
 use crate::args::{CertCommand, OwnCaArguments};
 use crate::commands::token::write_secret;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, column, field, note, wide};
+use crate::output::printer::{
+    column, field, note, wide, {self},
+};
 use crate::session::{RetryState, Session};
 use crate::settings::Settings;
 use crate::unfinished::TempPath;

@@ -20,16 +20,20 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_machine::doctor::checkup::{self, Finding, State, bad};
+use leaseward_machine::doctor::checkup::{
+    Finding, State, bad, {self},
+};
 use leaseward_machine::doctor::directory;
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::Code;
 use serde::Serialize;
 
 use self::workload::Workload;
 use crate::args::{DoctorArguments, Global};
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, column, field, note};
+use crate::output::printer::{
+    Output, column, field, note, {self},
+};
 use crate::session::Session;
 use crate::settings::Settings;
 

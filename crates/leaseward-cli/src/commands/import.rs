@@ -6,20 +6,26 @@
 
 mod files;
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs::{
+    File, {self},
+};
+use std::io::{
+    Write as _, {self},
+};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use leaseward_http::internal::{Kind, SpecSource, validate_specs};
-use leaseward_import::internal::{Finding, Import, ImportError, import_keepalived, import_pacemaker};
+use leaseward_import::{Finding, Import, ImportError, import_keepalived, import_pacemaker};
 use leaseward_state::Code;
 use leaseward_state::text::counted;
 use serde_json::json;
 
 use crate::args::{Global, ImportCommand};
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, note};
+use crate::output::printer::{
+    Output, note, {self},
+};
 use crate::unfinished::TempPath;
 
 const REPORT: &str = "import-report.txt";

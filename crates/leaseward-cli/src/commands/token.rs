@@ -13,10 +13,10 @@ use leaseward_http::access::{hash, spell};
 use leaseward_http::model::{
     CreateJoinToken, CreateToken, JoinToken, RevokeToken, StatusReport, TlsStatus, Token, TokenDetails,
 };
-use leaseward_raft::tls::internal::client_certificate;
+use leaseward_raft::tls::client_certificate;
 use leaseward_raft::tls::tokens::{Invitation, Secret};
+use leaseward_state::access::{KEYS_READ_ROLE, KEYS_ROLE};
 use leaseward_state::config::Digest;
-use leaseward_state::internal::{KEYS_READ_ROLE, KEYS_ROLE};
 use leaseward_state::{Code, TokenName};
 use reqwest::Method;
 use serde_json::Value;
@@ -25,7 +25,9 @@ use crate::api::route::Route;
 use crate::args::{TokenArguments, TokenCommand};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape::shell_word;
-use crate::output::printer::{self, column, field, line, note};
+use crate::output::printer::{
+    column, field, line, note, {self},
+};
 use crate::session::{Session, current_user};
 
 pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), Diagnostic> {

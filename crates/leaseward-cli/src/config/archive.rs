@@ -10,17 +10,18 @@ pub(crate) mod fuzzing;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufRead, Read, Write};
+use std::io::{
+    BufRead, Read, Write, {self},
+};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use leaseward_state::Code;
 use leaseward_state::config::Xattrs;
-use leaseward_sync::internal::Acl;
 use leaseward_sync::limits::DEPTH_MAX;
 use leaseward_sync::patterns::Patterns;
-use leaseward_sync::write_xattrs;
+use leaseward_sync::{Acl, write_xattrs};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use super::local_files::{failed, refused, set_mode};

@@ -9,9 +9,9 @@ use leaseward_http::internal::{ConfigSet, SetPolicy};
 use leaseward_http::model::{FileChange, FileDiff, MachineList};
 use leaseward_state::config::Manifest;
 use leaseward_sync::format::secret::{Key, MORE_BYTES};
-use leaseward_sync::internal::{has_syntax, is_work_file};
 use leaseward_sync::member::template::{Filler, Source, check_syntax};
 use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
+use leaseward_sync::{has_syntax, is_work_file};
 
 use super::links::{DanglingLinks, Entry};
 use super::query::listing;

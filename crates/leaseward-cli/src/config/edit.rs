@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use leaseward_http::internal::ConfigSet;
 use leaseward_http::model::{ChangeFiles, ConfigVersion, FileKind};
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, is_sealed};
 use reqwest::Method;
@@ -17,7 +17,9 @@ use serde_json::{Value, json};
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::contents::{self, file, read_key};
+use super::contents::{
+    file, read_key, {self},
+};
 use super::diff::{is_private, text_diff};
 use super::files::{check_request_size, file_change, report_published, warn_if_halted};
 use super::local_files::failed;
@@ -27,7 +29,9 @@ use super::{plan, wait};
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape;
-use crate::output::printer::{self, Output, field, note};
+use crate::output::printer::{
+    Output, field, note, {self},
+};
 use crate::session::{Session, current_user};
 use crate::unfinished::private_dir;
 

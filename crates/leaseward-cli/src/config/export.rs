@@ -12,14 +12,13 @@ use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::model::{FileEntry, FileKind, ManifestListing};
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::Code;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{BadPath, Manifest, ManifestEntry, ManifestNode, Xattrs};
 use leaseward_state::text::counted;
-use leaseward_sync::internal::{Origin, SourceTop, narrowed_mode};
 use leaseward_sync::patterns::{Excludes, Patterns};
-use leaseward_sync::{ScanRules, digest_of, write_xattrs};
+use leaseward_sync::{Origin, ScanRules, SourceTop, digest_of, narrowed_mode, write_xattrs};
 use serde_json::json;
 
 use super::contents::{Contents, read_key};
@@ -28,7 +27,9 @@ use super::query::{listing, newest, policy};
 use super::secrets::check_version_key;
 use super::{archive, origin, permissions};
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, line, note};
+use crate::output::printer::{
+    Output, line, note, {self},
+};
 use crate::session::Session;
 use crate::unfinished::TempPath;
 
@@ -245,7 +246,7 @@ pub(super) async fn verify(
         check_version_key(session, (set, version), &listing.entries, key).await?;
     }
 
-    let local_path = leaseward_sync::internal::resolve_source(dir).map_err(refused)?;
+    let local_path = leaseward_sync::resolve_source(dir).map_err(refused)?;
     let ignored = Patterns::new(&policy.stored_ignore()).map_err(refused)?;
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));

@@ -9,12 +9,14 @@ use leaseward_http::internal::ConfigSet;
 use leaseward_http::limits::BLOB_BYTES_MAX;
 use leaseward_http::model::{ChangeFiles, ConfigVersion, FileChange, RolloutView};
 use leaseward_state::Code;
+use leaseward_sync::Acl;
 use leaseward_sync::format::secret::Key;
-use leaseward_sync::internal::Acl;
 use reqwest::Method;
 use serde_json::json;
 
-use super::contents::{self, read_key};
+use super::contents::{
+    read_key, {self},
+};
 use super::local_files::{failed, refused};
 use super::output::version_columns;
 use super::query::{listing, newest, policy};
@@ -24,7 +26,9 @@ use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::PutArguments;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, column, field, note, wide};
+use crate::output::printer::{
+    Output, column, field, note, wide, {self},
+};
 use crate::session::{Session, current_user};
 
 /// The number of races that `put` may lose before it fails. In each race, one publisher succeeds.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use leaseward_http::internal::ConfigSet;
 use leaseward_http::model::{ConfigVersion, ConfigVersionList};
 use leaseward_state::Code;
-use leaseward_sync::internal::{Origin, ReplacedTree};
+use leaseward_sync::{Origin, ReplacedTree};
 
 use super::checks::format_paths;
 use super::query::config_set;

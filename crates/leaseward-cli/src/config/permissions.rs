@@ -5,7 +5,7 @@ use std::path::Path;
 
 use leaseward_http::model::{FileChange, FileDiff, FileEntry, FileKind};
 use leaseward_state::Code;
-use leaseward_sync::internal::{mode_within, narrowed_mode};
+use leaseward_sync::{mode_within, narrowed_mode};
 
 use super::checks::format_paths;
 use crate::output::diagnostic::Diagnostic;

@@ -10,14 +10,13 @@ use leaseward_state::Code;
 use leaseward_state::config::spec::{DrainRule, SetSpec};
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::text::counted;
-use leaseward_sync::ScanRules;
 use leaseward_sync::format::manifest;
-use leaseward_sync::internal::{
-    Origin, SourceTop, narrow_scanned, paths_with_acl, resolve_source, skip_ignored_special_files,
-};
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::check_overlays;
 use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
+use leaseward_sync::{
+    Origin, ScanRules, SourceTop, narrow_scanned, paths_with_acl, resolve_source, skip_ignored_special_files,
+};
 
 use super::contents::read_key;
 use super::diff::differences;

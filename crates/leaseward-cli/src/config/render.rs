@@ -8,16 +8,16 @@ use std::sync::Arc;
 use leaseward_http::internal::SetPolicy;
 use leaseward_http::model::Machine;
 use leaseward_state::Code;
+use leaseward_state::config::TemplateInputs;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::TemplateInputs;
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Keys;
-use leaseward_sync::internal::{
-    RenderedPreview, render_preview, render_version, resolve_source, skip_ignored_special_files,
-};
 use leaseward_sync::member::template::{Filler, Preview, PreviewFile};
 use leaseward_sync::patterns::Excludes;
-use leaseward_sync::{DigestMap, Error, Facts, Scanned, digest_of};
+use leaseward_sync::{
+    DigestMap, Error, Facts, RenderedPreview, Scanned, digest_of, render_preview, render_version, resolve_source,
+    skip_ignored_special_files,
+};
 use serde_json::json;
 
 use super::contents::read_key;
@@ -26,7 +26,9 @@ use super::query::{listing, newest};
 use super::upload::{Tree, blocking};
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, line, note};
+use crate::output::printer::{
+    Output, line, note, {self},
+};
 use crate::session::Session;
 
 /// What to render.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use leaseward_http::internal::ConfigSet;
 use leaseward_http::model::{ConfigVersion, MissingBlobs, Publish, PublishSize};
-use leaseward_os::internal::{TaskSet, spawn_blocking};
+use leaseward_os::{TaskSet, spawn_blocking};
 use leaseward_state::Code;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::text::counted;

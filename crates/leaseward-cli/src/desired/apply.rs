@@ -11,8 +11,7 @@ use std::time::Duration;
 use leaseward_http::internal::{ApplyPlan, ApplyProgress, ApplySpecs, Kind, ServerList, ServiceList, Spec, SpecChange};
 use leaseward_http::model::{Problem, Wide, toml_file};
 use leaseward_state::Code;
-use leaseward_state::internal::HIDDEN;
-use leaseward_state::text::counted;
+use leaseward_state::text::{HIDDEN, counted};
 use reqwest::Method;
 use serde_json::json;
 
@@ -22,7 +21,9 @@ use super::diff::{Difference, Purpose, compare};
 use crate::api::route::Route;
 use crate::args::apply::ApplyArguments;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, column, field, line, note, progress};
+use crate::output::printer::{
+    Output, column, field, line, note, progress, {self},
+};
 use crate::server::specs::Specs;
 use crate::server::steady::{Workload, wait_until_steady};
 use crate::service::commands::{cycle_time, wait_until_active};

@@ -7,22 +7,27 @@
 //! - Without `--with-secrets`, no file gains a value that may be a secret, and none keeps one from that flag.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
-use std::io::{self, ErrorKind};
+use std::fs::{
+    Permissions, {self},
+};
+use std::io::{
+    ErrorKind, {self},
+};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_http::internal::{Kind, Spec};
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::{Durability, Replacement};
 use leaseward_state::Code;
-use leaseward_state::internal::HIDDEN;
-use leaseward_state::text::counted;
+use leaseward_state::text::{HIDDEN, counted};
 use serde_json::json;
 
 use super::get::file_text;
 use super::live::Live;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, column, field, note};
+use crate::output::printer::{
+    column, field, note, {self},
+};
 use crate::session::Session;
 use crate::unfinished::TempPath;
 

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use leaseward_http::internal::{Base64, KvKey, KvKeyList, KvPut, KvQuota, KvWritten, key_text};
 use leaseward_state::Code;
-use leaseward_state::internal::kv::REQUEST_BYTES_MAX;
+use leaseward_state::kv::REQUEST_BYTES_MAX;
 use reqwest::Method;
 
 use super::{import, output};
@@ -17,7 +17,9 @@ use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::KvCommand;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, note};
+use crate::output::printer::{
+    note, {self},
+};
 use crate::session::{RefreshMode, Session};
 
 pub(crate) async fn run(session: &Session, command: KvCommand) -> Result<(), Diagnostic> {

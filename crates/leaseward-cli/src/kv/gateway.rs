@@ -12,7 +12,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use leaseward::BoxError;
-use leaseward_os::internal::{Trust, client_builder, read_certificates, spawn};
+use leaseward_os::{Trust, client_builder, read_certificates, spawn};
 use leaseward_state::Code;
 use reqwest::{Body, Url};
 use rustls::pki_types::pem::PemObject;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use leaseward_http::internal::{Base64, KvImportedKey, KvImportedLease, key_text};
 use leaseward_http::model::{Wide, number};
 use leaseward_state::Code;
-use leaseward_state::internal::kv::{RECORD_OVERHEAD_BYTES, REQUEST_BYTES_MAX};
+use leaseward_state::kv::{RECORD_OVERHEAD_BYTES, REQUEST_BYTES_MAX};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use serde_json::json;

@@ -7,7 +7,9 @@ use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
 
 use leaseward_state::text::{escape_json, needs_escape};
-use toml_edit::visit_mut::{self, VisitMut};
+use toml_edit::visit_mut::{
+    VisitMut, {self},
+};
 use toml_edit::{DocumentMut, Key, TableLike, Value};
 
 use crate::output::flags;
@@ -102,12 +104,12 @@ pub(super) fn toml(document: &str) -> String {
 
 /// Quotes one word of a suggested command. Validated names of objects need no quotes.
 pub(crate) fn shell_word(word: impl Display) -> String {
-    leaseward_state::internal::shell_word(&word.to_string(), is_escaped)
+    leaseward_state::text::shell_word(&word.to_string(), is_escaped)
 }
 
 /// As [`shell_word`], but always in quotes: for a word that the user is likely to edit.
 pub(crate) fn shell_quoted(word: &str) -> String {
-    leaseward_state::internal::shell_quoted(word, is_escaped)
+    leaseward_state::text::shell_quoted(word, is_escaped)
 }
 
 /// Rebuilds a usage error that would repeat an argument with control characters in it.

@@ -17,8 +17,7 @@ use leaseward_http::internal::{
 use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, Wanted, Wide, toml_file};
 use leaseward_state::Code;
 use leaseward_state::config::spec::{Layout, SetSpec};
-use leaseward_state::internal::{instance_name, stop_time};
-use leaseward_state::server::ServerSpec;
+use leaseward_state::server::{ServerSpec, instance_name, stop_time};
 use reqwest::Method;
 use serde_json::Value;
 
@@ -31,7 +30,9 @@ use crate::api::route::Route;
 use crate::args::ServerCommand;
 use crate::args::steady::StableFor;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, column, content_line, field, line, note};
+use crate::output::printer::{
+    Output, column, content_line, field, line, note, {self},
+};
 use crate::session::Session;
 use crate::settings::Settings;
 use crate::settings::agent::agent_config;

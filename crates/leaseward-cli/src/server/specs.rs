@@ -8,9 +8,8 @@ use std::time::Duration;
 use leaseward_http::internal::{ServerFile, ServerList, SetPolicy, Spec, inherited_timeouts, reload_warning_among};
 use leaseward_http::model::Operation;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
-use leaseward_state::server::ServerSpec;
+use leaseward_state::server::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, ServerSpec, cycle_time, stop_time};
 
 use crate::output::printer::note;
 use crate::session::Session;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use leaseward::agent::AgentConfig;
 use leaseward::agent::readiness::Readiness;
 use leaseward::{MachineName, SetName};
-use leaseward_raft::net::internal::last_known;
+use leaseward_raft::net::last_known;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::template::Filler;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use leaseward_etcd::internal::Endpoint;
+use leaseward_etcd::Endpoint;
 use leaseward_http::model::number;
 use leaseward_state::{Code, value};
 use serde::de::Error;

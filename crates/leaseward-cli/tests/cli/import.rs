@@ -11,7 +11,7 @@ use std::process::Command;
 
 use expect_test::expect_file;
 use leaseward_http::internal::{Kind, Spec, SpecSource, validate_specs};
-use leaseward_import::internal::{Import, Outcome};
+use leaseward_import::{Import, Outcome};
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use leaseward_os::internal::SocketPath;
+use leaseward_os::SocketPath;
 use leaseward_test_support::ports::free_address;
 use leaseward_test_support::wait::block_until;
 

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::{Durability, Replacement, spawn_blocking};
+use leaseward_os::{Durability, Replacement, spawn_blocking};
 use leaseward_state::MachineName;
 use tracing::{debug, warn};
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use leaseward_state::internal::MachineCommand;
+use leaseward_state::machine::MachineCommand;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Command, MachineName};
 use tokio::time::sleep;

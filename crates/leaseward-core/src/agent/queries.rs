@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_machine::internal::{inspect_setup, inspect_unit};
-use leaseward_os::internal::{TaskSet, spawn_blocking};
+use leaseward_os::{TaskSet, spawn_blocking};
 use leaseward_raft::limits::{AGENT_QUERY_POLL, SERVER_LOG_BYTES_MAX};
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
@@ -18,14 +18,13 @@ use leaseward_raft::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::check_unit_name;
+use leaseward_state::unit::check_unit_name;
 use leaseward_state::{Code, MachineName, ServerName, SetName};
 use leaseward_sync::format::frame;
-use leaseward_sync::internal::private_mode;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::MemberConfig;
 use leaseward_sync::patterns::Patterns;
-use leaseward_sync::{ScanRules, Scanned};
+use leaseward_sync::{ScanRules, Scanned, private_mode};
 use tokio::time::sleep;
 use tracing::debug;
 

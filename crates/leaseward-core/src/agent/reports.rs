@@ -6,7 +6,7 @@
 
 use leaseward_raft::runtime::random;
 use leaseward_state::feature::REPORTS_NAME_TERMS;
-use leaseward_state::internal::ServerCommand;
+use leaseward_state::server::ServerCommand;
 use leaseward_state::{Code, Command};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -131,7 +131,9 @@ mod tests {
     use std::sync::{Arc, Mutex};
     use std::time::Duration;
 
-    use leaseward_raft::net::listener::{self, Serve};
+    use leaseward_raft::net::listener::{
+        Serve, {self},
+    };
     use leaseward_raft::net::transport::Transport;
     use leaseward_raft::net::wire::{Hello, NodeStatus, Outcome, RpcRequest, RpcResponse, Welcome};
     use leaseward_state::config::SyncState;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leaseward_os::internal::{Durability, Replacement, spawn_blocking};
+use leaseward_os::{Durability, Replacement, spawn_blocking};
 use leaseward_raft::runtime::random;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{MachineName, SessionId};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::{AgentQueryResult, MachineView};
 use leaseward_state::{MachineName, SessionId};
 use leaseward_sync::member::Source;

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use leaseward_machine::BootInstant;
-use leaseward_state::internal::MachineCommand;
+use leaseward_state::machine::MachineCommand;
 use leaseward_state::{MachineName, Reply};
 use tokio::time::sleep;
 use tracing::{debug, info, warn};

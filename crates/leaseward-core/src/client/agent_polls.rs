@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use leaseward_raft_proto::codec::encoded_len;
 use leaseward_raft_proto::limits::IDLE_POLL_WAIT;
+use leaseward_raft_proto::net::IdlePoll;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
-use leaseward_raft_proto::net::internal::IdlePoll;
 use leaseward_raft_proto::net::wire::{AgentQuery, AgentQueryResult, MachineView, RpcRequest, RpcResponse};
+use leaseward_state::doc::Doc;
+use leaseward_state::extended::{Extended, Extensions, Orders};
 use leaseward_state::feature::IDLE_POLLS;
-use leaseward_state::internal::{Doc, Extended, Extensions, NamedPoll, Orders, ReplicaPoll, ReplicaView, Respond};
+use leaseward_state::named_polls::NamedPoll;
+use leaseward_state::poll::Respond;
 use leaseward_state::propose::{Committed, NotCommitted};
+use leaseward_state::service::{ReplicaPoll, ReplicaView};
 use leaseward_state::{Code, Command, MachineName, Request, Revision};
 
 use crate::client::Client;

@@ -8,7 +8,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft_proto::net::connection::Connection;
 use leaseward_raft_proto::net::wire::{NodeStatus, RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::random;

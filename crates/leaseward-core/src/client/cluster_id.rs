@@ -4,13 +4,12 @@
 //! A cluster restored next to the running one therefore takes over its members once, without flapping. An agent
 //! persists the pin across restarts.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{fs, io};
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::{Durability, Replacement};
 use leaseward_raft_proto::cluster_id::{ClusterId, ClusterRelation};
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_state::Code;

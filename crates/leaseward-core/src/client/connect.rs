@@ -13,15 +13,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft_proto::cluster_id::{ClusterId, ClusterRelation};
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::connector::Connector;
-use leaseward_raft_proto::net::internal::{Opening, Path};
 use leaseward_raft_proto::net::wire::{Hello, PROTOCOL, Purpose};
+use leaseward_raft_proto::net::{Opening, Path};
 use leaseward_raft_proto::types::NodeId;
 use leaseward_state::Code;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
 

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use leaseward_raft::limits::IDLE_POLL_WAIT;
+use leaseward_raft::net::IdlePoll;
 use leaseward_raft::net::connection::{CallError, Connection};
 use leaseward_raft::net::connector::Connector;
-use leaseward_raft::net::internal::IdlePoll;
 use leaseward_raft::net::wire::{EnrolRequest, Hello, Issued, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::random;

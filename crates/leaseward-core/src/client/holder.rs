@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_raft_proto::net::wire::{LeaseView, RpcRequest, RpcResponse};
 use leaseward_state::lease::Grant;
 use leaseward_state::{FencingToken, LeaseName, SessionId, UnixMillis};

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_raft_proto::net::wire::{Renewal, Renewed};
 use leaseward_raft_proto::rules::{Rule, broken};
 use leaseward_state::{FencingToken, LeaseName, Revision, SessionId};

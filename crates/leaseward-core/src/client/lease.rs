@@ -20,7 +20,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::spawn_on;
+use leaseward_os::spawn_on;
 use leaseward_state::{Command, FencingToken, LeaseName, SessionId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

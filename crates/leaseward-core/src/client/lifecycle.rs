@@ -8,9 +8,9 @@
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use leaseward_os::internal::{TaskSet, spawn};
+use leaseward_os::{TaskSet, spawn};
 use leaseward_raft_proto::net::connection::ConnectionGroup;
-use leaseward_raft_proto::runtime::internal::is_simulated;
+use leaseward_raft_proto::runtime::is_simulated;
 use leaseward_state::{Command, SessionId};
 use tokio::runtime::Handle;
 use tokio::task::yield_now;

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use tokio::time::sleep;
 
 /// An idle task reads the clock at least this often.

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use leaseward_raft_proto::net::connection::CallError;
-use leaseward_raft_proto::net::internal::until_allowed;
+use leaseward_raft_proto::net::until_allowed;
 use leaseward_raft_proto::net::wire::{NodeStatus, Outcome, RpcRequest, RpcResponse};
 use leaseward_state::config::Digest;
 use leaseward_state::propose::{Committed, NotCommitted};

@@ -9,8 +9,8 @@
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
+use leaseward_raft_proto::net::IdlePoll;
 use leaseward_raft_proto::net::connection::CallError;
-use leaseward_raft_proto::net::internal::IdlePoll;
 use leaseward_raft_proto::net::wire::RpcRequest;
 use leaseward_raft_proto::net::wire::timer::TimerQuery;
 use tokio::time::Instant;
@@ -83,7 +83,9 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use leaseward_raft_proto::net::listener::{self, Serve};
+    use leaseward_raft_proto::net::listener::{
+        Serve, {self},
+    };
     use leaseward_raft_proto::net::transport::Transport;
     use leaseward_raft_proto::net::wire::{AgentQueryResult, Hello, RpcResponse, Welcome};
     use tokio::net::TcpListener;

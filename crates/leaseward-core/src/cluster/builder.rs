@@ -7,24 +7,24 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leaseward_raft::internal::AWAITS_INIT;
 use leaseward_raft::net::connector::Connector;
-use leaseward_raft::net::internal::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::net::transport::Transport;
+use leaseward_raft::net::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::runtime::random;
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_raft::tls::{Tls, TlsFiles};
-use leaseward_raft::{BoxedFuture, Database, Settings, Start, StartOptions, Timing};
+use leaseward_raft::{AWAITS_INIT, BoxedFuture, Database, Settings, Start, StartOptions, Timing};
 use leaseward_state::tls::MachineRole;
-use leaseward_state::value;
-use leaseward_state::{Code, MachineName};
+use leaseward_state::{Code, MachineName, value};
 
 use super::{Backups, Cluster, program, program_name};
 use crate::client::Client;
 use crate::client::enrolment::Applicant;
 use crate::error::{Error, Result};
 use crate::voter::embedded::startup::StartWait;
-use crate::voter::embedded::{self, EmbeddedNode, Launch};
+use crate::voter::embedded::{
+    EmbeddedNode, Launch, {self},
+};
 use crate::voter::{file_error, security};
 
 /// The file in the data directory that keeps a generated node name.

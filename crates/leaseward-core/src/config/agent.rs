@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use leaseward_machine::Supervisor;
 use leaseward_raft::net::wire::{MachineView, VersionOrder};
-use leaseward_state::internal::{ReportPlaces, SetPlaces};
+use leaseward_state::config::{ReportPlaces, SetPlaces};
 use leaseward_state::{Command, MachineName, SessionId};
 use leaseward_sync::Facts;
-use leaseward_sync::member::internal::spawn_with_inputs;
-use leaseward_sync::member::{Member, MemberConfig, Report, Wanted, WantedSet, WantedVersion};
+use leaseward_sync::member::{Member, MemberConfig, Report, Wanted, WantedSet, WantedVersion, spawn_with_inputs};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 

@@ -1,9 +1,9 @@
 //! Polls the voters for what a set's templates read, for an agent or a program.
 
+use leaseward_state::config::{InputReads, InputsPoll};
 use leaseward_state::feature::TEMPLATE_INPUTS;
-use leaseward_state::internal::{InputReads, InputsPoll};
 use leaseward_state::{Code, MachineName, SetName};
-use leaseward_sync::member::internal::{InputSource, InputsError, Polling};
+use leaseward_sync::member::{InputSource, InputsError, Polling};
 
 use crate::client::Client;
 use crate::client::negotiate::Negotiator;

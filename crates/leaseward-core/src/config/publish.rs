@@ -19,15 +19,15 @@ use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::{Code, Command, Refusal, Reply, SetName};
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Key;
-use leaseward_sync::internal::{
-    Origin, SourceTop, has_syntax, narrow_scanned, resolve_source, skip_ignored_special_files,
-};
 use leaseward_sync::member::template::{Source, check_syntax};
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::edit::{NewContent, TreeEdit};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, check_key, has_other_key, refuse_sealed, sealed_once};
 use leaseward_sync::publication::{Rejection, check_overlays};
-use leaseward_sync::{ScanRules, Scanned, digest_of};
+use leaseward_sync::{
+    Origin, ScanRules, Scanned, SourceTop, digest_of, has_syntax, narrow_scanned, resolve_source,
+    skip_ignored_special_files,
+};
 
 use self::transfer::{Upload, blocking, download};
 use crate::client::Client;

@@ -7,15 +7,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leaseward_raft::net::wire::SetView;
+use leaseward_state::code::CodedError;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::spec::{DrainRule, DriftRule, SetSpec};
-use leaseward_state::internal::CodedError;
 use leaseward_state::{Code, SetName};
 use leaseward_sync::format::secret::{Key, Keys};
-use leaseward_sync::member::internal::spawn_with_inputs;
 use leaseward_sync::member::template::Filler;
-use leaseward_sync::member::{MemberConfig, Report, Ungated, Wanted, WantedSet, WantedVersion};
+use leaseward_sync::member::{MemberConfig, Report, Ungated, Wanted, WantedSet, WantedVersion, spawn_with_inputs};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 

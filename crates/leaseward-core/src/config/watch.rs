@@ -18,7 +18,7 @@ pub(crate) mod reporter;
 use std::fmt;
 use std::sync::Arc;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::Backoff;
 use leaseward_raft_proto::net::wire::{SetView, VersionOrder};
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::{Digest, check_path};

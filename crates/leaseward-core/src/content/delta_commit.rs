@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::NodeId;
 use leaseward_raft::consensus::confirm::is_quorum;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};

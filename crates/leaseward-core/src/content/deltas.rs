@@ -6,12 +6,14 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_raft::consensus::state_machine::Published;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{SetName, State};
-use leaseward_sync::format::delta::{self, Delta, Form};
+use leaseward_sync::format::delta::{
+    Delta, Form, {self},
+};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, EncodedManifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};

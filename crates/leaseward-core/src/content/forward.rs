@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_raft::NodeId;
 use leaseward_state::config::Digest;
 use leaseward_sync::DigestSet;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leaseward_os::internal::{TaskSet, spawn};
+use leaseward_os::{TaskSet, spawn};
 use leaseward_raft::NodeId;
 use leaseward_raft::consensus::confirm::is_quorum;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};

@@ -8,13 +8,15 @@
 
 use std::sync::Arc;
 
-use leaseward_os::internal::spawn_blocking;
-use leaseward_raft::internal::network_allowance;
+use leaseward_os::spawn_blocking;
+use leaseward_raft::network_allowance;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::feature::DELTAS_BETWEEN_VOTERS;
 use leaseward_state::limits::DELTA_BYTES_MAX;
-use leaseward_sync::format::delta::{self, Form};
+use leaseward_sync::format::delta::{
+    Form, {self},
+};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
 use tracing::{debug, warn};

@@ -14,7 +14,7 @@ pub(super) async fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     let thread = THREADS.acquire().await;
-    leaseward_os::internal::spawn_blocking(move || {
+    leaseward_os::spawn_blocking(move || {
         let _thread = thread;
         work()
     })

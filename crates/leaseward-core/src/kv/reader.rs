@@ -4,9 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
+use leaseward_state::doc::Doc;
 use leaseward_state::feature::KEYS;
-use leaseward_state::internal::kv::KeyRange;
-use leaseward_state::internal::{Doc, KeysPoll, NamedPoll, Respond};
+use leaseward_state::kv::{KeyRange, KeysPoll};
+use leaseward_state::named_polls::NamedPoll;
+use leaseward_state::poll::Respond;
 
 use super::{KeyValue, failed};
 use crate::client::Client;

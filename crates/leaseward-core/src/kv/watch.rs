@@ -6,9 +6,8 @@
 
 use std::convert::Infallible;
 
-use leaseward_os::internal::spawn;
-use leaseward_state::internal::kv::KeyRange;
-use leaseward_state::internal::{KeyChangesPoll, KeyCursor};
+use leaseward_os::spawn;
+use leaseward_state::kv::{KeyChangesPoll, KeyCursor, KeyRange};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leaseward_os::internal::{spawn, spawn_blocking};
+use leaseward_os::{spawn, spawn_blocking};
 use leaseward_raft::runtime::background::may_block;
 use leaseward_state::{MachineName, SetName};
 use leaseward_sync::member::{cut_short, had_sets};

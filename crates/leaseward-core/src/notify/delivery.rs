@@ -10,12 +10,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::Backoff;
 use leaseward_state::Revision;
 use leaseward_state::feature::PROBLEMS;
-use leaseward_state::internal::notify::{
-    Delivery, Format, NotifyCommand, ReceiverName, announced_problems, delivery_after,
-};
+use leaseward_state::notify::{Delivery, Format, NotifyCommand, ReceiverName, announced_problems, delivery_after};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info, warn};
 

@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::background::may_block;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::tls::Tls;
 use leaseward_state::feature::PROBLEMS;
-use leaseward_state::internal::notify::{Delivery, EventKind, Notification, NotifyCommand, ReceiverName, TestResult};
+use leaseward_state::notify::{Delivery, EventKind, Notification, NotifyCommand, ReceiverName, TestResult};
 use leaseward_state::{Revision, SetName, Term, UnixMillis};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

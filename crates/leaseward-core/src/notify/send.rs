@@ -13,11 +13,13 @@ use std::time::Duration;
 use leaseward_machine::internal::run_piped;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::UnixMillis;
-use leaseward_state::internal::notify::{Delivery, EventKind};
+use leaseward_state::notify::{Delivery, EventKind};
 use tokio::time::timeout;
 
 use self::format::Message;
-use crate::webhook::{self, Undelivered};
+use crate::webhook::{
+    Undelivered, {self},
+};
 
 /// Succeeds if the receiver confirms the notification. Cancel safe, although the receiver may already have it.
 pub(crate) async fn deliver(cluster: u128, cluster_name: &str, delivery: &Delivery) -> Result<(), Undelivered> {

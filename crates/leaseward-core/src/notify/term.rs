@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use leaseward_raft::{BoxedFuture, Replica};
-use leaseward_state::internal::notify::{Delivery, NotifyCommand};
+use leaseward_state::notify::{Delivery, NotifyCommand};
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, State, Term};
 use tokio::time::sleep;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::feature::PROBLEMS;
-use leaseward_state::internal::notify::{
+use leaseward_state::notify::{
     EventKind, Notification, Observation, Ongoing, Problem, Urgency, announced_problems, recorded_problems,
 };
 use leaseward_state::server::Wanted;

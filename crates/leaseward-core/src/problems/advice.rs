@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use leaseward_raft::Replica;
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::tls::internal::CaValidity;
+use leaseward_raft::tls::CaValidity;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::unit_of;
+use leaseward_state::notify::Problem;
 use leaseward_state::server::{ServerKind, ServerSpec};
+use leaseward_state::unit::unit_of;
 use leaseward_state::{State, UnixMillis};
 
 use super::kinds;

@@ -2,8 +2,9 @@
 //!
 //! The age is judged here, so a node whose backup directory hangs is still reported.
 
-use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::{BackupReport, public_reason};
+use leaseward_state::machine::BackupReport;
+use leaseward_state::notify::Problem;
+use leaseward_state::text::public_reason;
 
 use super::kinds;
 use super::text::duration_text;
@@ -55,7 +56,7 @@ fn report_problems(name: &str, report: &BackupReport, now_ms: u64) -> Vec<Proble
 #[cfg(test)]
 mod tests {
     use leaseward_state::UnixMillis;
-    use leaseward_state::internal::BackupFile;
+    use leaseward_state::machine::BackupFile;
 
     use super::*;
 

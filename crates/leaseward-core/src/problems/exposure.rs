@@ -4,7 +4,7 @@ use leaseward_raft::Replica;
 use leaseward_state::config::Version;
 use leaseward_state::config::exposure::Exposure;
 use leaseward_state::feature::SAFE_DEFAULTS;
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::notify::Problem;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{SetName, State};
 

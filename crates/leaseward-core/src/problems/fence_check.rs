@@ -7,9 +7,9 @@ use std::path::Path;
 
 use leaseward_machine::doctor::program;
 use leaseward_machine::hook::fence::{FenceTarget, fence_check, run_fence_check};
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_raft::{Replica, VotingEligibility};
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::notify::Problem;
 use leaseward_state::server::{Hook, HookStep};
 use leaseward_state::text::counted;
 use leaseward_state::{MachineName, ServerName, State};

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use leaseward_raft::Replica;
 use leaseward_state::feature::PROOFS;
-use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::{Survivor, fence_error, grace_runs, server_grace_ms, stuck_instance};
-use leaseward_state::server::{FenceEarned, HookStep, Placement, Server, Wanted};
+use leaseward_state::notify::Problem;
+use leaseward_state::server::{
+    FenceEarned, HookStep, Placement, Server, Survivor, Wanted, fence_error, grace_runs, server_grace_ms,
+    stuck_instance,
+};
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::kinds;

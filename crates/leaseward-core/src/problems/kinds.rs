@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use leaseward_state::internal::notify::{Problem, Urgency};
+use leaseward_state::notify::{Problem, Urgency};
 
 /// The properties that all problems with the same name share.
 #[derive(Debug, Clone, Copy)]

@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
-use leaseward_raft::internal::set_unreachable;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{Purpose, RpcRequest};
-use leaseward_raft::{NodeId, Replica};
+use leaseward_raft::{NodeId, Replica, set_unreachable};
 use tokio::time::sleep;
 
 use crate::limits::LOCAL_CHECK_INTERVAL;

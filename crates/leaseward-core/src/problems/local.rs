@@ -7,10 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leaseward_machine::doctor::program;
-use leaseward_raft::Replica;
-use leaseward_raft::internal::Hosting;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::internal::notify::{Problem, ReceiverName, ReceiverSpec};
+use leaseward_raft::{Hosting, Replica};
+use leaseward_state::notify::{Problem, ReceiverName, ReceiverSpec};
 use leaseward_state::{Revision, State};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -19,7 +18,9 @@ use super::advice::expiring;
 use super::{fence_check, kinds};
 use crate::authorities::WARN_MS;
 use crate::limits::{LOCAL_CHECK_INTERVAL, LOCAL_CHECK_PAUSE};
-use crate::webhook::{self, on_own_thread};
+use crate::webhook::{
+    on_own_thread, {self},
+};
 
 /// Runs until the node stops. The checks of fence hooks write to `fence_dir`. Cancel safe.
 pub(crate) async fn run(replica: Replica, hosting: Hosting, fence_dir: PathBuf) {

@@ -1,10 +1,12 @@
 //! Finds the problems of nodes and of the quorum.
 
 use leaseward_raft::{NodeInfo, Replica};
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::notify::Problem;
 use leaseward_state::{Code, State, UnixMillis};
 
-use super::kinds::{self, Kind};
+use super::kinds::{
+    Kind, {self},
+};
 use super::sites;
 use super::text::duration_text;
 use crate::limits::CLOCK_OFFSET_WARN_MS;
@@ -180,7 +182,7 @@ mod tests {
 
     use leaseward_raft::VotingEligibility;
     use leaseward_raft::net::wire::NodeStatus;
-    use leaseward_state::internal::notify::RenewalGap;
+    use leaseward_state::notify::RenewalGap;
 
     use super::*;
     use crate::survey::NodeResponse;

@@ -3,8 +3,8 @@
 use leaseward_raft::Replica;
 use leaseward_state::config::SyncState;
 use leaseward_state::feature::SAFE_DEFAULTS;
-use leaseward_state::internal::notify::{Problem, Receiver, ReceiverName, Urgency};
-use leaseward_state::internal::{HostConflict, host_conflicts};
+use leaseward_state::machine::{HostConflict, host_conflicts};
+use leaseward_state::notify::{Problem, Receiver, ReceiverName, Urgency};
 use leaseward_state::state::ConfigSet;
 use leaseward_state::timer::{HistoryEntry, Outcome, Timer};
 use leaseward_state::{SetName, State, TimerName};
@@ -223,7 +223,7 @@ fn keys(state: &State) -> Option<Problem> {
 }
 
 fn key_leases(state: &State) -> Option<Problem> {
-    let (count, limit) = (state.kv().usage().leases, leaseward_state::internal::kv::KEY_LEASES_MAX as u64);
+    let (count, limit) = (state.kv().usage().leases, leaseward_state::kv::KEY_LEASES_MAX as u64);
     (count * 100 / limit >= KV_QUOTA_WARN_PERCENT).then(|| {
         let top_holder = state.kv().most_leases().map(|(token, held)| format!(", {held} of them of token {token}"));
         let text = format!(

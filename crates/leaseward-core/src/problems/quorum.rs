@@ -5,18 +5,19 @@
 //! 2. One node's gap may be its own fault. The next leader takes the period that the gaps of all voters share.
 //! 3. The leader commits that period: see `notify/leader.rs`.
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
-use leaseward_raft::Replica;
-use leaseward_raft::internal::set_renewal_gap;
 use leaseward_raft::runtime::background::blocking;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::disk::sync_names;
-use leaseward_state::internal::notify::{Notification, QuorumLoss, RenewalGap, is_new_loss};
+use leaseward_raft::{Replica, set_renewal_gap};
+use leaseward_state::notify::{Notification, QuorumLoss, RenewalGap, is_new_loss};
 use leaseward_state::{Revision, State, UnixMillis};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

@@ -3,7 +3,7 @@
 use leaseward_raft::Replica;
 use leaseward_state::State;
 use leaseward_state::access::Permission;
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::notify::Problem;
 
 use super::kinds;
 

@@ -1,14 +1,16 @@
 //! Finds the problems of servers. The API's views describe servers with the same functions.
 
-pub use leaseward_failover::internal::fit_counts;
-use leaseward_failover::internal::{InstanceRollout, InstanceSet, Obstacles, missing_standbys};
+pub use leaseward_failover::fit_counts;
+use leaseward_failover::{InstanceRollout, InstanceSet, Obstacles, missing_standbys};
 use leaseward_state::feature::PROOFS;
-use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::{
-    CheckKind, Standby, check_result, failed_move, failure_of, is_serving, mount_pin, retrying, unit_downtime,
-};
 use leaseward_state::network::{FaultyLink, Severity};
-use leaseward_state::server::{Failure, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted};
+use leaseward_state::notify::Problem;
+use leaseward_state::server::{
+    Failure, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted, failed_move, failure_of, is_serving,
+    mount_pin, retrying,
+};
+use leaseward_state::standby::{CheckKind, Standby, check_result};
+use leaseward_state::unit::unit_downtime;
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::kinds;

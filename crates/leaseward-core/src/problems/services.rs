@@ -1,12 +1,11 @@
 //! Finds the problems of services and their replicas. The API's views describe services with the same functions.
 
-use leaseward_failover::internal::describe_crash_delay;
+use leaseward_failover::describe_crash_delay;
 use leaseward_failover::plan::service::next_host;
 use leaseward_state::feature::SAFE_DEFAULTS;
-use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::{Position, ReplicaRecord, Replication};
+use leaseward_state::notify::Problem;
 use leaseward_state::server::Wanted;
-use leaseward_state::service::Service;
+use leaseward_state::service::{Position, ReplicaRecord, Replication, Service};
 use leaseward_state::{ServerName, ServiceName, State};
 
 use super::kinds;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_raft::internal::Site;
+use leaseward_raft::Site;
 use leaseward_state::State;
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::notify::Problem;
 
 use super::kinds;
 use super::text::{and_others, duration_text};

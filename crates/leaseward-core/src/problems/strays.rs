@@ -1,11 +1,9 @@
 //! Finds what runs or is mounted without the lease, servers that share a disk, and the other problems that agents report of servers' units.
 
-use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::{
-    UnitObstacle, disk_servers, inherited_timeouts, instance_name, shell_word, stray_mounts, unit_reports, unit_servers,
-};
-use leaseward_state::server::{Server, Wanted};
-use leaseward_state::text::needs_escape;
+use leaseward_state::notify::Problem;
+use leaseward_state::server::{Server, Wanted, instance_name};
+use leaseward_state::text::{needs_escape, shell_word};
+use leaseward_state::unit::{UnitObstacle, disk_servers, inherited_timeouts, stray_mounts, unit_reports, unit_servers};
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::kinds;

@@ -1,8 +1,8 @@
 //! Finds access tokens that are in use and expire soon, and clients that hold nearly all that they may.
 
 use leaseward_state::access::AccessToken;
-use leaseward_state::internal::Pool;
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::notify::Problem;
+use leaseward_state::shares::Pool;
 use leaseward_state::{State, UnixMillis};
 
 use super::kinds;

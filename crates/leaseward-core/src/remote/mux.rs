@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use leaseward_os::internal::{TaskSet, spawn};
+use leaseward_os::{TaskSet, spawn};
 use leaseward_state::Code;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 use tokio::sync::{Semaphore, mpsc};

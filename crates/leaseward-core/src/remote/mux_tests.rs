@@ -1,6 +1,6 @@
 //! Tests multiplexing over an in-memory stream, against a real peer or scripted frames.
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use tokio::io::{DuplexStream, ReadHalf, WriteHalf, duplex};
 use tokio::time::timeout;
 

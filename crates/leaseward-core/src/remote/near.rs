@@ -9,7 +9,7 @@ use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use leaseward_os::internal::{Backoff, spawn};
+use leaseward_os::{Backoff, spawn};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::{Duplex, Transport};
 use leaseward_state::{Code, MachineName};

@@ -25,10 +25,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_machine::{Adopted, Supervisor, SupervisorEvent};
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::internal::{CheckKind, public_reason};
 use leaseward_state::server::ServerSpec;
+use leaseward_state::standby::CheckKind;
+use leaseward_state::text::public_reason;
 use leaseward_state::{Command, Revision, ServerName, SetName};
 use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};

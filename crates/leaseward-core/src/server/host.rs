@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use leaseward_raft::Replica;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 
 use crate::survey::Survey;
 

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use leaseward_failover::limits::ORDER_TAKEN_WITHIN;
 use leaseward_failover::manager::NodeManager;
-use leaseward_failover::master::{self, LeaderClock};
+use leaseward_failover::master::{
+    LeaderClock, {self},
+};
 use leaseward_machine::hook::fence::FenceTarget;
 use leaseward_machine::internal::{kill_fence_leftovers, run_fence_until};
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_state::order::Order;
 use leaseward_state::server::{Placement, ServerStatus};

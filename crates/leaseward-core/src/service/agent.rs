@@ -16,11 +16,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_machine::ExecFailure;
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::feature::TIMERS_AND_SERVICES;
-use leaseward_state::internal::{ServicePoll, public_reason};
-use leaseward_state::service::{Activation, ServiceAction, ServiceCheck, ServiceOrder, ServiceReport};
+use leaseward_state::service::{Activation, ServiceAction, ServiceCheck, ServiceOrder, ServicePoll, ServiceReport};
+use leaseward_state::text::public_reason;
 use leaseward_state::{FencingToken, MachineName, ServerName, ServiceName};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

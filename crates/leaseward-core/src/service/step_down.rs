@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::{ReplicaAction, ReplicaPoll};
+use leaseward_state::service::{ReplicaAction, ReplicaPoll};
 use leaseward_state::{MachineName, Revision, ServerName};
 use tokio::time::{sleep, timeout};
 use tracing::debug;

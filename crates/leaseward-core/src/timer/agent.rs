@@ -11,7 +11,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft::runtime::BoxedFuture;
@@ -28,7 +28,9 @@ use crate::client::negotiate::Negotiator;
 use crate::machine::resume::resume;
 use crate::machine::{AgentConfig, AgentContext};
 use crate::timer::attempt::{Assignment, Ending};
-use crate::timer::worker::{self, Executor, POLL_TIMEOUT};
+use crate::timer::worker::{
+    Executor, POLL_TIMEOUT, {self},
+};
 
 /// The pause after a failed poll, and while the cluster runs an earlier release.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

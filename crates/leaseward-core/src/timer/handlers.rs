@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_raft_proto::runtime::BoxedFuture;
 use leaseward_state::timer::TimerCommand;
 use leaseward_state::{Command, Refusal, SessionId, TimerName};
@@ -21,7 +21,9 @@ use tokio_util::task::TaskTracker;
 
 use super::attempt::{Assignment, Ending};
 use super::call::{Handler, call};
-use super::worker::{self, Executor};
+use super::worker::{
+    Executor, {self},
+};
 use crate::client::Client;
 use crate::client::host_runtime::HostRuntime;
 use crate::error::Result;

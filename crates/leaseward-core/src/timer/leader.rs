@@ -9,7 +9,7 @@ mod plan;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::Replica;
 use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use leaseward_state::feature::TEMPLATE_INPUTS;
-use leaseward_state::internal::TimerStopsPoll;
+use leaseward_state::timer::TimerStopsPoll;
 use leaseward_state::{FencingToken, SessionId, TimerName};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;

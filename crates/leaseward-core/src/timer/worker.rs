@@ -10,12 +10,11 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
-use leaseward_os::internal::{Backoff, TaskSet};
+use leaseward_os::{Backoff, TaskSet};
 use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::BoxedFuture;
-use leaseward_state::internal::TimerPoll;
-use leaseward_state::timer::{AttemptReport, AttemptResult, Run, TimerCommand};
+use leaseward_state::timer::{AttemptReport, AttemptResult, Run, TimerCommand, TimerPoll};
 use leaseward_state::{Command, Reply, Revision, SessionId, TimerName};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};

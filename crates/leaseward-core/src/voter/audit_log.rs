@@ -5,12 +5,16 @@
 //! - Records that the state dropped while this node was away are reported in a `missed` line.
 //! - The file is opened for each write, so it can be rotated by renaming. Otherwise the node rotates it by size.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs::{
+    File, {self},
+};
+use std::io::{
+    Write, {self},
+};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_raft::Published;
 use leaseward_state::Revision;
 use leaseward_state::audit::AuditRecord;

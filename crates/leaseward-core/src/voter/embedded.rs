@@ -13,10 +13,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
-use leaseward_os::internal::{spawn, spawn_on};
-use leaseward_raft::internal::{Hosting, exclusion};
+use leaseward_os::{spawn, spawn_on};
 use leaseward_raft::storage::sled_store::SledStore;
-use leaseward_raft::{BoxedFuture, DatabaseError, Replica, Settings, Start, StartOptions};
+use leaseward_raft::{BoxedFuture, DatabaseError, Hosting, Replica, Settings, Start, StartOptions, exclusion};
 use leaseward_state::Code;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};

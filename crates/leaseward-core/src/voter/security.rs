@@ -3,14 +3,15 @@
 //!
 //! Invariant: the admin token is saved before it is committed, so a cluster never requires a token that was lost.
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_raft::internal::AWAITS_INIT;
 use leaseward_raft::limits::CERTIFICATE_LIFETIME;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_raft::replica::survivor::Survivor;
@@ -19,10 +20,10 @@ use leaseward_raft::runtime::disk::sync_names;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::{Invitation, Secret, hash, spell};
 use leaseward_raft::tls::{Signer, Tls, TlsFiles};
-use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
+use leaseward_raft::{AWAITS_INIT, Database, Replica, Settings, Start, StartOptions};
 use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::audit::Principal;
-use leaseward_state::internal::create_key_token;
+use leaseward_state::command::create_key_token;
 use leaseward_state::propose::Propose;
 use leaseward_state::tls::{JoinToken, MachineRole, TlsChange, TlsMode, Trust};
 use leaseward_state::{Code, Command, MachineName, Reply, TokenName, UnixMillis};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use leaseward_os::internal::{Trust, client_builder, parse_certificates};
-use leaseward_raft::tls::internal::{CaValidity, validity_of};
+use leaseward_os::{Trust, client_builder, parse_certificates};
+use leaseward_raft::tls::{CaValidity, validity_of};
 use rustls::pki_types::CertificateDer;
 use tokio_rustls::TlsConnector;
 

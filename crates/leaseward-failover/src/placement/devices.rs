@@ -4,8 +4,8 @@
 
 use std::path::Path;
 
-use leaseward_state::internal::unit_of;
 use leaseward_state::server::{HookStep, ServerKind};
+use leaseward_state::unit::unit_of;
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::{Member, members};

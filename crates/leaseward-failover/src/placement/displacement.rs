@@ -9,9 +9,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use leaseward_state::internal::{failed_move, mount_pin};
 use leaseward_state::network::Severity;
-use leaseward_state::server::{HookStep, Server, ServerStatus, Wanted};
+use leaseward_state::server::{HookStep, Server, ServerStatus, Wanted, failed_move, mount_pin};
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::fitness::{Request, are_apart};

@@ -5,10 +5,12 @@
 
 use std::fmt;
 
-use leaseward_state::internal::{SafetyRule, Standby, UnitObstacle, fence_run, mount_pin, retrying, unit_obstacle};
-use leaseward_state::machine::Cordon;
+use leaseward_state::machine::{Cordon, fence_run};
 use leaseward_state::network::Severity;
-use leaseward_state::server::{Placement, Server};
+use leaseward_state::rules::SafetyRule;
+use leaseward_state::server::{Placement, Server, mount_pin, retrying};
+use leaseward_state::standby::Standby;
+use leaseward_state::unit::{UnitObstacle, unit_obstacle};
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::{Load, Member, Unfit, able, awaits_set, candidates, failures_on};

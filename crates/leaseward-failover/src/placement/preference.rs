@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::{CheckKind, Standby, check_result};
+use leaseward_state::standby::{CheckKind, Standby, check_result};
 use leaseward_state::{MachineName, State};
 
 use super::Member;

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::internal::retrying;
 use leaseward_state::machine::Cordon;
 use leaseward_state::network::Severity;
-use leaseward_state::server::{Cause, Placement, Readiness, Server, Wanted};
+use leaseward_state::server::{Cause, Placement, Readiness, Server, Wanted, retrying};
 use leaseward_state::{MachineName, ServerName, SetName, State};
 
 use super::fitness::{Rejection, Request};

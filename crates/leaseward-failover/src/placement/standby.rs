@@ -3,9 +3,10 @@
 //! Invariant: a machine that has not passed is not even a last resort. Only a server that has never run, or was sent
 //! to a machine, waits for a first result. A failover takes any machine that has passed.
 
-use leaseward_state::internal::{CheckKind, Standby, UnitObstacle, unit_obstacle};
 use leaseward_state::network::Severity;
 use leaseward_state::server::Placement;
+use leaseward_state::standby::{CheckKind, Standby};
+use leaseward_state::unit::{UnitObstacle, unit_obstacle};
 use leaseward_state::{MachineName, State};
 
 use super::fitness::{PENDING, Rejection, Request};

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use leaseward_state::internal::{has_failure_limit, retrying};
 use leaseward_state::limits::FAILURES_KEPT_MAX;
-use leaseward_state::server::{Placement, Server};
+use leaseward_state::server::{Placement, Server, has_failure_limit, retrying};
 use leaseward_state::{FencingToken, MachineName, State};
 
 use crate::limits::{BACKOFF_MIN, BACKOFF_WINDOW_MIN_MS, RETRY_PASS_MAX};

@@ -5,8 +5,10 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::{Standby, held_on, unit_obstacle};
 use leaseward_state::network::Severity;
+use leaseward_state::server::held_on;
+use leaseward_state::standby::Standby;
+use leaseward_state::unit::unit_obstacle;
 use leaseward_state::{MachineName, ServerName, ServiceName, State, Term};
 
 use super::service::{HandOver, hand_over_where};

@@ -3,8 +3,7 @@
 //! Invariant: running members are stopped only for a machine that suits the whole group.
 
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::retrying;
-use leaseward_state::server::{Cause, Placement, Server, Wanted};
+use leaseward_state::server::{Cause, Placement, Server, Wanted, retrying};
 use leaseward_state::{MachineName, State};
 
 use super::{describe_unfit, exhausted, retry};

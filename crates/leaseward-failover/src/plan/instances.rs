@@ -12,13 +12,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_state::internal::{
-    Duty, INSTANCE_SOAK, Instance, InstanceAction, InstanceCommand, SafetyRule, instance_name, mount_pin,
-};
 use leaseward_state::limits::SERVERS_MAX;
 use leaseward_state::machine::Machine;
-use leaseward_state::server::{Placement, Server, Wanted};
-use leaseward_state::service::Service;
+use leaseward_state::rules::SafetyRule;
+use leaseward_state::server::{
+    INSTANCE_SOAK, Instance, InstanceAction, InstanceCommand, Placement, Server, Wanted, instance_name, mount_pin,
+};
+use leaseward_state::service::{Duty, Service};
 use leaseward_state::{Command, MachineName, Revision, ServerName, ServiceName, State, Term};
 
 use super::Plan;

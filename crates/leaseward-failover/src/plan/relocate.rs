@@ -4,9 +4,9 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_state::internal::SafetyRule;
 use leaseward_state::machine::{Cordon, Machine};
 use leaseward_state::network::Severity;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::server::{Failback, Server};
 use leaseward_state::{Command, MachineName, ServerName, State, Term, UnixMillis};
 

@@ -5,8 +5,7 @@
 use std::collections::BTreeSet;
 
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::retrying;
-use leaseward_state::server::{Cause, Placement};
+use leaseward_state::server::{Cause, Placement, retrying};
 use leaseward_state::{MachineName, State};
 
 use super::exhausted;

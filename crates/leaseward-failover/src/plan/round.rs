@@ -18,11 +18,15 @@ use std::time::Duration;
 
 use leaseward_state::command::Assign;
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::{SafetyRule, Violation, held_on, is_retried, resumes_on, retrying};
-use leaseward_state::server::{Cause, Destination, FenceProof, HookStep, Placement, Wanted};
+use leaseward_state::rules::SafetyRule;
+use leaseward_state::server::{
+    Cause, Destination, FenceProof, HookStep, Placement, Violation, Wanted, held_on, is_retried, resumes_on, retrying,
+};
 use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
-use super::group::{self, Verdict};
+use super::group::{
+    Verdict, {self},
+};
 use super::{
     Fenced, LeaderObservations, Plan, backoff, brake, cause, describe_unfit, exhausted, fenced, poison, retry,
 };

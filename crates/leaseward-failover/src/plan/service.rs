@@ -11,11 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::failure_of;
-use leaseward_state::internal::{service_is_retried, stop_time, timed_spec};
 use leaseward_state::limits::SERVICE_STABLE_MS;
-use leaseward_state::server::{Placement, Wanted};
-use leaseward_state::service::{MigrationPolicy, Service, ServiceAction};
+use leaseward_state::server::{Placement, Wanted, failure_of, stop_time};
+use leaseward_state::service::{MigrationPolicy, Service, ServiceAction, service_is_retried};
+use leaseward_state::unit::timed_spec;
 use leaseward_state::{Command, Revision, ServerName, ServiceName, State, Term};
 
 use self::retry::{backoff, crash_delay, list};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::unit_wait;
+use leaseward_state::unit::unit_wait;
 use leaseward_state::{Command, State, Term};
 
 use super::Plan;

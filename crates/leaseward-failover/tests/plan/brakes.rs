@@ -3,8 +3,7 @@
 use std::assert_matches;
 
 use expect_test::expect;
-use leaseward_state::internal::{MachineCommand, fence_run};
-use leaseward_state::machine::Cordon;
+use leaseward_state::machine::{Cordon, MachineCommand, fence_run};
 use leaseward_state::server::{ServerKind, Wanted};
 use leaseward_state::{Command, Reply, Term};
 

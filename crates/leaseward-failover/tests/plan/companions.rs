@@ -6,11 +6,10 @@ use std::collections::BTreeMap;
 use leaseward_failover::plan::service::ServicePlanner;
 use leaseward_failover::predict::predict_deaths;
 use leaseward_state::command::ServerReport;
-use leaseward_state::internal::ServerExtension;
 use leaseward_state::network::LinkFault::{NoCarrier, Recovering};
 use leaseward_state::order::Action;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{ServerKind, ServerSpec, ServerStatus, Wanted};
+use leaseward_state::server::{ServerExtension, ServerKind, ServerSpec, ServerStatus, Wanted};
 use leaseward_state::service::{Activation, MigrationPolicy, ServiceAction, ServiceReport, ServiceSpec};
 use leaseward_state::{Command, Reply, ServiceName, Term};
 

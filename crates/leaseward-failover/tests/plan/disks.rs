@@ -5,10 +5,9 @@ use std::assert_matches;
 use leaseward_failover::predict::predict;
 use leaseward_state::command::Assign;
 use leaseward_state::feature::PROOFS;
-use leaseward_state::internal::{
-    DiskIdentity, FoundMount, MountStatus, ReportMounts, Respond, ServerExtension, UnitsPoll, unit_wait,
-};
-use leaseward_state::server::{Cause, FenceLevel, Mount, OcfResource, ServerKind, ServerSpec, Wanted};
+use leaseward_state::poll::Respond;
+use leaseward_state::server::{Cause, FenceLevel, Mount, OcfResource, ServerExtension, ServerKind, ServerSpec, Wanted};
+use leaseward_state::unit::{DiskIdentity, FoundMount, MountStatus, ReportMounts, UnitsPoll, unit_wait};
 use leaseward_state::{Command, Refusal, Reply, Term};
 
 use crate::world::{World, machine, machines, ms, server};
@@ -173,7 +172,7 @@ fn instances_of_a_per_machine_server_run_on_their_own_disks_but_not_on_a_shared_
         added.per_machine = true;
         world.apply(put("each", spec(device, "m1 m2 m3")).extended(added, None));
         let mut plan = world.plan(Term(1));
-        leaseward_failover::internal::InstancePlanner::default().extend(&mut plan, &world.state, ms(0), Term(1));
+        leaseward_failover::InstancePlanner::default().extend(&mut plan, &world.state, ms(0), Term(1));
         plan.commands.into_iter().for_each(|command| drop(world.apply(command)));
         assert_eq!(settle(&mut world).matches('+').count(), running, "{device}");
     }

@@ -4,10 +4,9 @@ use std::assert_matches;
 
 use leaseward_failover::predict::predict_deaths;
 use leaseward_state::command::Assign;
-use leaseward_state::internal::ServerExtension;
 use leaseward_state::network::LinkFault;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{Cause, ServerSpec, Wanted};
+use leaseward_state::server::{Cause, ServerExtension, ServerSpec, Wanted};
 use leaseward_state::{Command, Entry, Reply, Term};
 
 use crate::run::{add_address, relate};

@@ -2,9 +2,8 @@
 
 use std::assert_matches;
 
-use leaseward_failover::internal::{Obstacles, default_deadline, end_drains};
-use leaseward_state::internal::DrainCommand;
-use leaseward_state::machine::Cordon;
+use leaseward_failover::{Obstacles, default_deadline, end_drains};
+use leaseward_state::machine::{Cordon, DrainCommand};
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{FenceLevel, Hook, HookStep};
 use leaseward_state::{Command, Reply, Revision, Term};

@@ -1,6 +1,6 @@
 //! Compares the planner with an exhaustive search: after the loss of a machine, every server runs if that is possible.
 
-use leaseward_failover::internal::missing_standbys;
+use leaseward_failover::missing_standbys;
 use leaseward_failover::predict::predict_deaths;
 use leaseward_state::server::Server;
 use leaseward_state::{MachineName, ServerName, State};

@@ -2,12 +2,14 @@
 
 use std::assert_matches;
 
-use leaseward_failover::internal::end_drains;
+use leaseward_failover::end_drains;
 use leaseward_failover::plan::Plan;
 use leaseward_state::command::ServerReport;
-use leaseward_state::internal::{HeldMounts, ServerCommand, failed_move, failure_of};
 use leaseward_state::network::LinkFault;
-use leaseward_state::server::{Failback, Hook, HookStep, Mount, ServerSpec, ServerStatus, Wanted};
+use leaseward_state::server::{
+    Failback, HeldMounts, Hook, HookStep, Mount, ServerCommand, ServerSpec, ServerStatus, Wanted, failed_move,
+    failure_of,
+};
 use leaseward_state::{Command, FencingToken, Refusal, Reply, Term};
 
 use crate::run::{add_address, relate};

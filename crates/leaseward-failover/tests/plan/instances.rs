@@ -4,16 +4,16 @@ use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward_failover::internal::{InstancePlanner, InstanceRollout, InstanceSet, awaited_servers};
 use leaseward_failover::predict::predict;
+use leaseward_failover::{InstancePlanner, InstanceRollout, InstanceSet, awaited_servers};
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::{SetHook, SetSpec};
-use leaseward_state::internal::{
-    Duty, DutyResult, INSTANCE_SOAK, Position, ReplicaAction, ReplicaHook, ServerExtension, ServiceExtension,
-};
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{HealthCheck, Probe, ServerSpec, Wanted};
-use leaseward_state::service::{MigrationPolicy, ServiceAction, ServiceReport, ServiceSpec};
+use leaseward_state::server::{HealthCheck, INSTANCE_SOAK, Probe, ServerExtension, ServerSpec, Wanted};
+use leaseward_state::service::{
+    Duty, DutyResult, MigrationPolicy, Position, ReplicaAction, ReplicaHook, ServiceAction, ServiceExtension,
+    ServiceReport, ServiceSpec,
+};
 use leaseward_state::{Command, Reply, ServiceName, Term, UnixMillis};
 
 use crate::run::{add_address, relate};

@@ -1,12 +1,11 @@
 //! Tests how mounts without the lease affect placement.
 
-use leaseward_failover::internal::restart_objection;
 use leaseward_failover::predict::predict;
+use leaseward_failover::restart_objection;
 use leaseward_state::command::ServerReport;
-use leaseward_state::internal::{
-    DiskIdentity, FoundMount, MountStatus, ReportMounts, Respond, UnitsPoll, stray_mounts, unit_wait,
-};
+use leaseward_state::poll::Respond;
 use leaseward_state::server::{FenceLevel, FenceProof, Mount, ServerSpec, Wanted};
+use leaseward_state::unit::{DiskIdentity, FoundMount, MountStatus, ReportMounts, UnitsPoll, stray_mounts, unit_wait};
 use leaseward_state::{Command, Reply, Term};
 
 use crate::world::{World, machine, machines, ms, server};

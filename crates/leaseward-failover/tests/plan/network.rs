@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use leaseward_failover::placement::move_objection;
 use leaseward_failover::predict::predict_deaths;
-use leaseward_state::internal::{DiskFault, ReportDisks};
+use leaseward_state::machine::{DiskFault, ReportDisks};
 use leaseward_state::network::LinkFault::{Down, NoCarrier, NoGateway, Recovering};
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{Failback, ServerSpec};

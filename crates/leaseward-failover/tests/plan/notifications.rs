@@ -1,7 +1,7 @@
 //! Which of the planner's decisions are announced, and as what.
 
 use leaseward_state::Term;
-use leaseward_state::internal::notify::{EventKind, NotifyCommand, ReceiverName, ReceiverSpec};
+use leaseward_state::notify::{EventKind, NotifyCommand, ReceiverName, ReceiverSpec};
 
 use crate::world::{World, machines, ms};
 

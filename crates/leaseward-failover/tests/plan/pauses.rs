@@ -1,9 +1,9 @@
 //! Tests which paused servers start again.
 
 use leaseward_state::command::ServerReport;
-use leaseward_state::internal::{ServerCommand, UNIT_STOPPED};
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{ServerStatus, Wanted};
+use leaseward_state::server::{ServerCommand, ServerStatus, Wanted};
+use leaseward_state::unit::UNIT_STOPPED;
 use leaseward_state::{Reply, UnixMillis};
 
 use crate::world::{World, machine, machines, ms, server};

@@ -2,8 +2,8 @@
 
 use leaseward_failover::placement::move_objection;
 use leaseward_state::Reply;
-use leaseward_state::internal::{CheckKind, ReportStandby, StandbyCheck, check_orders};
 use leaseward_state::server::Failback;
+use leaseward_state::standby::{CheckKind, ReportStandby, StandbyCheck, check_orders};
 
 use crate::run::relate;
 use crate::world::{World, machine, machines, ms, server};

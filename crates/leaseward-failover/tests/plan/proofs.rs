@@ -2,10 +2,10 @@
 
 use leaseward_state::command::ServerReport;
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::{MachineCommand, ResetObstacle, ResetStep, stuck_instance};
+use leaseward_state::machine::{MachineCommand, ResetObstacle, ResetStep};
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{
-    FenceLevel, FenceProof, Hook, HookStep, Mount, OcfResource, ServerKind, ServerSpec, ServerStatus,
+    FenceLevel, FenceProof, Hook, HookStep, Mount, OcfResource, ServerKind, ServerSpec, ServerStatus, stuck_instance,
 };
 use leaseward_state::{Command, Reply, Term};
 

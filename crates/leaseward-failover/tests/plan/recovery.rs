@@ -2,9 +2,8 @@
 
 use std::assert_matches;
 
-use leaseward_state::internal::{failure_of, retrying};
 use leaseward_state::order::Action;
-use leaseward_state::server::{Placement, RestartPolicy, Wanted};
+use leaseward_state::server::{Placement, RestartPolicy, Wanted, failure_of, retrying};
 use leaseward_state::{Event, Term};
 
 use crate::run::relate;

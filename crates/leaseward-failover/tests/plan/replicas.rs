@@ -8,13 +8,15 @@ use leaseward_failover::plan::service::{ServicePlanner, next_host};
 use leaseward_failover::predict::{loss_of, settled_state};
 use leaseward_state::audit::Principal;
 use leaseward_state::command::ServerReport;
-use leaseward_state::internal::{
-    Duty, DutyResult, Position, ReplicaAction, ReplicaHook, ReplicaRecord, ServiceExtension,
-};
 use leaseward_state::order::Action;
 use leaseward_state::server::{ServerStatus, Wanted};
-use leaseward_state::service::ServiceReport::{self, ActivateFailed, Activated, Claim, Deactivated, HostExited};
-use leaseward_state::service::{Activation, MigrationPolicy, ServiceAction, ServiceSpec};
+use leaseward_state::service::ServiceReport::{
+    ActivateFailed, Activated, Claim, Deactivated, HostExited, {self},
+};
+use leaseward_state::service::{
+    Activation, Duty, DutyResult, MigrationPolicy, Position, ReplicaAction, ReplicaHook, ReplicaRecord, ServiceAction,
+    ServiceExtension, ServiceSpec,
+};
 use leaseward_state::{Command, Reply, ServiceName, Term, UnixMillis};
 
 use crate::world::{World, machine, machines, ms, server};

@@ -1,6 +1,6 @@
 //! Tests that running servers follow changes of candidates, labels and anti-affinity.
 
-use leaseward_failover::internal::Obstacles;
+use leaseward_failover::Obstacles;
 use leaseward_state::feature::REPLICAS;
 use leaseward_state::label::LabelChange;
 use leaseward_state::{Command, Term};

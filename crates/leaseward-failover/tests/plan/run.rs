@@ -1,9 +1,8 @@
 //! Runs the planner against machines that execute their orders, and builds specs with relations and addresses.
 
-use leaseward_state::internal::retrying;
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
 use leaseward_state::order::Action;
-use leaseward_state::server::{Announce, FloatingAddress, ServerSpec, ServerStatus};
+use leaseward_state::server::{Announce, FloatingAddress, ServerSpec, ServerStatus, retrying};
 use leaseward_state::{Command, Reply, Term};
 
 use crate::world::{World, machine, server};

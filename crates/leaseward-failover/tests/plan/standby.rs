@@ -4,10 +4,11 @@ use std::assert_matches;
 
 use leaseward_failover::placement::move_objection;
 use leaseward_failover::predict::{predict, predict_deaths};
-use leaseward_state::internal::{
-    CheckKind, MachinePoll, Orders, ReportStandby, Respond, ServerExtension, Standby, StandbyCheck,
-};
-use leaseward_state::server::{Failback, ManagerKind, ServerSpec, Wanted};
+use leaseward_state::extended::Orders;
+use leaseward_state::machine::MachinePoll;
+use leaseward_state::poll::Respond;
+use leaseward_state::server::{Failback, ManagerKind, ServerExtension, ServerSpec, Wanted};
+use leaseward_state::standby::{CheckKind, ReportStandby, Standby, StandbyCheck};
 use leaseward_state::{Command, Reply, Revision, UnixMillis};
 
 use crate::run::relate;

@@ -1,9 +1,9 @@
 //! Tests which servers are reported as unable to fail over, and the reasons.
 
-use leaseward_failover::internal::missing_standbys;
+use leaseward_failover::missing_standbys;
 use leaseward_failover::predict::predict_deaths;
-use leaseward_state::internal::{MountStatus, ReportMounts};
 use leaseward_state::server::{FenceLevel, Hook, HookStep, Mount, ServerKind, ServerSpec};
+use leaseward_state::unit::{MountStatus, ReportMounts};
 use leaseward_state::{Command, Reply};
 
 use crate::revision::label;

@@ -2,14 +2,16 @@
 
 use std::assert_matches;
 
-use leaseward_failover::internal::{InstancePlanner, default_deadline};
 use leaseward_failover::predict::{predict, predict_deaths};
-use leaseward_state::internal::{
-    InheritedTimeouts, MachinePoll, Orders, ReportUnits, Respond, ServerExtension, UnitStatus, UnitTimeouts, UnitsPoll,
-    server_grace_ms, unit_wait,
-};
+use leaseward_failover::{InstancePlanner, default_deadline};
+use leaseward_state::extended::Orders;
+use leaseward_state::machine::MachinePoll;
 use leaseward_state::order::Action;
-use leaseward_state::server::{FenceEarned, FenceLevel, Mount, ServerKind, ServerSpec, Wanted};
+use leaseward_state::poll::Respond;
+use leaseward_state::server::{
+    FenceEarned, FenceLevel, InheritedTimeouts, Mount, ServerExtension, ServerKind, ServerSpec, Wanted, server_grace_ms,
+};
+use leaseward_state::unit::{ReportUnits, UnitStatus, UnitTimeouts, UnitsPoll, unit_wait};
 use leaseward_state::{Command, Reply, Revision, Term};
 
 use crate::world::{World, machine, machines, ms, server};

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use leaseward_raft::net::origin::Origin;
-use leaseward_state::access::{AccessToken, Permission, Role};
+use leaseward_state::access::{AccessToken, CreateKeyToken, Permission, Role, SignInSecret, signed_in};
 use leaseward_state::audit::Principal;
 use leaseward_state::config::rollout::Pin;
-use leaseward_state::internal::{CreateKeyToken, SignInSecret, signed_in};
 use leaseward_state::{Code, Command, SessionId, State as ClusterState, TokenName, UnixMillis};
 
 use crate::problem;

@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use http_body_util::LengthLimitError;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::internal::signed_in;
+use leaseward_state::access::signed_in;
 use leaseward_state::{Code, Revision};
 use tokio::time::sleep;
 

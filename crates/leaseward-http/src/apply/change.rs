@@ -5,23 +5,23 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use leaseward_state::config::SetExtension;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
-use leaseward_state::internal::{
-    KeyHistory, LeaseCommand, ServerExtension, ServiceExtension, SetExtension, SetKeyHistory, TimerExtension,
-    is_pruned, key_history,
-};
-use leaseward_state::policy::Policy;
-use leaseward_state::server::ServerSpec;
-use leaseward_state::service::{ServiceAction, ServiceSpec};
-use leaseward_state::timer::{TimerCommand, TimerSpec};
+use leaseward_state::lease::LeaseCommand;
+use leaseward_state::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
+use leaseward_state::policy::{KeyHistory, Policy, SetKeyHistory, key_history};
+use leaseward_state::server::{ServerExtension, ServerSpec, is_pruned};
+use leaseward_state::service::{ServiceAction, ServiceExtension, ServiceSpec};
+use leaseward_state::timer::{TimerCommand, TimerExtension, TimerSpec};
 use leaseward_state::{Code, Command, Revision, ServerName, ServiceName, SetName, State, TimerName};
 
 use super::model::{ApplySpecs, SpecChange};
 use crate::desired::{Kind, Spec};
 use crate::extract::name;
-use crate::problem::{self, invalid};
+use crate::problem::{
+    invalid, {self},
+};
 use crate::response::Fault;
 use crate::timer;
 

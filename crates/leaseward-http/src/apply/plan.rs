@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use leaseward_failover::internal::predict_rounds;
+use leaseward_failover::predict_rounds;
 use leaseward_state::text::counted;
 use leaseward_state::{Code, ServerName, State};
 

@@ -9,9 +9,10 @@
 
 use leaseward_state::command::Condition;
 use leaseward_state::feature::PROBLEMS;
-use leaseward_state::internal::{ServerCommand, ServerExtension, is_pruned};
 use leaseward_state::limits::ATOMIC_COMMANDS_MAX;
-use leaseward_state::server::{Placement, Server, ServerKind, ServerSpec, Wanted};
+use leaseward_state::server::{
+    Placement, Server, ServerCommand, ServerExtension, ServerKind, ServerSpec, Wanted, is_pruned,
+};
 use leaseward_state::{Code, Command, Entry, Event, Reply, ServerName, State, Term};
 
 use super::change::{Change, Target, put_server};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use axum::Json;
 use axum::extract::{DefaultBodyLimit, State};
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::{Code, State as ClusterState};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;

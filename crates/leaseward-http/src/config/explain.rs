@@ -1,6 +1,6 @@
 //! Explains a config set's rollout and the status of its members.
 
-use leaseward_state::internal::CodedError;
+use leaseward_state::code::CodedError;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, MachineName, SetName, State};
 use leaseward_sync::rollout::waits_for;

@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::ServerName;
+use leaseward_state::config::SetExtension;
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
-use leaseward_state::internal::{HIDDEN, SetExtension};
 use leaseward_state::server::SignalName;
+use leaseward_state::text::HIDDEN;
 use serde::{Deserialize, Deserializer, Serialize, de};
 use utoipa::ToSchema;
 

@@ -1,7 +1,6 @@
 //! Warns about a spec whose work outlives its processes, if nothing in the spec can prove that work ended.
 
-use leaseward_state::internal::{Survivor, escape_warning};
-use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
+use leaseward_state::server::{FenceLevel, HookStep, ServerSpec, Survivor, escape_warning};
 
 /// Returns a warning if a server's processes are likely to escape its fence, or if its failover may wait for an operator.
 #[must_use]

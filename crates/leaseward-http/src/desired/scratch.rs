@@ -3,10 +3,11 @@
 use leaseward_core::internal::check_zone;
 use leaseward_core::internal::problems::{check_timeout_warning, reload_warning_among};
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::notify::NotifyCommand;
-use leaseward_state::internal::{LeaseCommand, unit_of};
+use leaseward_state::lease::LeaseCommand;
+use leaseward_state::notify::NotifyCommand;
 use leaseward_state::service::ServiceAction;
 use leaseward_state::timer::TimerCommand;
+use leaseward_state::unit::unit_of;
 use leaseward_state::{BadName, Command, Entry, Refusal, Reply, ServerName, State, Term};
 
 use super::Spec;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward_core::internal::webhook_origin;
 use leaseward_state::State;
-use leaseward_state::internal::{HIDDEN, program_name, without_credentials};
+use leaseward_state::text::{HIDDEN, program_name, without_credentials};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -6,7 +6,7 @@ use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::StatusCode;
 use futures_util::future::try_join_all;
 use leaseward_state::Revision;
-use leaseward_state::internal::kv::{ImportStep, KeyValue, KvCommand, number_of};
+use leaseward_state::kv::{ImportStep, KeyValue, KvCommand, number_of};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 

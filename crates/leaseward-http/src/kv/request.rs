@@ -7,7 +7,7 @@ use std::convert::Infallible;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use leaseward_state::internal::kv::{KeyRange, KvError};
+use leaseward_state::kv::{KeyRange, KvError};
 use leaseward_state::{Code, State, TokenName};
 use percent_encoding::percent_decode_str;
 

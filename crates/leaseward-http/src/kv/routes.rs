@@ -8,7 +8,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use leaseward_state::Code;
 use leaseward_state::command::Condition;
 use leaseward_state::feature::AUDITED_KEYS;
-use leaseward_state::internal::kv::{
+use leaseward_state::kv::{
     Compare, Delete, KeyRange, KvCommand, Op, Put, REQUEST_BYTES_MAX, Relation, Target, Txn, TxnOutcome,
 };
 use serde::Deserialize;
@@ -18,12 +18,16 @@ use utoipa_axum::routes;
 
 use super::model::{KvKey, KvKeyList, KvPut, KvQuota, KvStatus, KvWritten};
 use super::request::KeyRequest;
-use super::view::{self, key_text, wide};
+use super::view::{
+    key_text, wide, {self},
+};
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write};
 use crate::limits::{KV_BODY_BYTES_MAX, KV_PAGE_BYTES};
 use crate::page::page_limit;
-use crate::problem::{self, invalid};
+use crate::problem::{
+    invalid, {self},
+};
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 

@@ -1,7 +1,7 @@
 //! Builds the API's view of the store from the state.
 
 use leaseward_state::State;
-use leaseward_state::internal::kv::KeyValue;
+use leaseward_state::kv::KeyValue;
 
 use super::model::{Base64, KvKey, KvStatus};
 use crate::model::Wide;

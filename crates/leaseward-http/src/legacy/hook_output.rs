@@ -10,7 +10,7 @@ use axum::http::header;
 use axum::response::Response;
 use futures_util::TryStreamExt;
 use leaseward_state::access::OUTPUT_FOLLOWS;
-use leaseward_state::internal::public_reason;
+use leaseward_state::text::public_reason;
 
 pub(crate) fn hide(response: Response) -> Response {
     let kind = response.headers().get(header::CONTENT_TYPE).map_or(&[][..], |kind| kind.as_bytes());

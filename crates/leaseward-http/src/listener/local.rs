@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use axum::serve::Listener;
 use leaseward_core::CancellationToken;
-use leaseward_os::internal::TaskSet;
-use leaseward_raft::net::internal::local_slots;
+use leaseward_os::TaskSet;
+use leaseward_raft::net::local_slots;
 use leaseward_raft::runtime::BoxedFuture;
 use tokio::net::{UnixListener, UnixStream};
 use tracing::{debug, warn};

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use leaseward_core::internal::problems::{fit_counts, overdue_ms};
 use leaseward_core::internal::{Authorities, certificate_expiries};
-use leaseward_failover::internal::{InstanceRollout, InstanceSet};
+use leaseward_failover::{InstanceRollout, InstanceSet};
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::config::SyncState;
-use leaseward_state::internal::notify::{Problem, Receiver};
+use leaseward_state::notify::{Problem, Receiver};
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, MachineName, SetName, State as ClusterState};

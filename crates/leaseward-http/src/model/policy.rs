@@ -1,6 +1,6 @@
 //! Types for the cluster policy and for pauses.
 
-use leaseward_state::internal::{KeyHistory, history_limits, key_history};
+use leaseward_state::policy::{KeyHistory, history_limits, key_history};
 use leaseward_state::{MachineName, State, policy};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

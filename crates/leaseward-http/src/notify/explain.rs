@@ -1,7 +1,7 @@
 //! Explains whether a receiver gets its notifications. It shows the status, and nothing of the spec's secrets.
 
 use leaseward_state::State;
-use leaseward_state::internal::notify::ReceiverName;
+use leaseward_state::notify::ReceiverName;
 use leaseward_state::text::counted;
 
 use super::view;

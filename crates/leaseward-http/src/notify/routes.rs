@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::http::{Extensions, StatusCode};
 use axum::response::Response;
 use leaseward_state::Code;
-use leaseward_state::internal::notify::{NotifyCommand, ReceiverName};
+use leaseward_state::notify::{NotifyCommand, ReceiverName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 

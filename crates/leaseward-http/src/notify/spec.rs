@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use leaseward_core::internal::{check_webhook, webhook_origin};
-use leaseward_state::internal::notify::{EventKind, Format, ReceiverSpec};
+use leaseward_state::notify::{EventKind, Format, ReceiverSpec};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Array, ArrayBuilder, ObjectBuilder, Type};

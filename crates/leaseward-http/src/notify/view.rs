@@ -2,7 +2,7 @@
 
 use leaseward_state::State;
 use leaseward_state::feature::PROBLEMS;
-use leaseward_state::internal::notify::{EventKind, ReceiverName};
+use leaseward_state::notify::{EventKind, ReceiverName};
 
 use super::model::Receiver;
 use super::spec::ReceiverFile;

@@ -12,7 +12,7 @@ use axum::http::{Extensions, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::unfold;
 use leaseward_core::internal::problems::Survey;
-use leaseward_raft::internal::network_allowance;
+use leaseward_raft::network_allowance;
 use leaseward_state::Command;
 use leaseward_state::audit::Action;
 use leaseward_state::feature::PRINCIPALS;

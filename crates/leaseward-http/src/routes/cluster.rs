@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::{Extension, Json};
 use leaseward_core::internal::problems::{Sources, Survey, list};
 use leaseward_raft::{NodeInfo, Replica};
-use leaseward_state::internal::notify::{Problem, Urgency};
+use leaseward_state::notify::{Problem, Urgency};
 use leaseward_state::{Code, State as ClusterState};
 use serde_json::Value;
 use tokio::time::timeout;

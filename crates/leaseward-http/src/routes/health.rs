@@ -7,8 +7,8 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use leaseward_core::internal::problems::Survey;
-use leaseward_raft::internal::{Unready, check_ready};
-use leaseward_state::internal::is_serving;
+use leaseward_raft::{Unready, check_ready};
+use leaseward_state::server::is_serving;
 use leaseward_state::{Code, ServerName};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
@@ -20,7 +20,9 @@ use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params, name, not_found};
 use crate::limits::READINESS_TTL;
 use crate::metrics::Peers;
-use crate::model::{self, ServerHealth};
+use crate::model::{
+    ServerHealth, {self},
+};
 use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::check_not_quarantined;

@@ -10,10 +10,10 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_raft::net::wire::Renewal;
 use leaseward_state::command::Acquire;
-use leaseward_state::internal::LeaseCommand;
+use leaseward_state::lease::LeaseCommand;
 use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::{Code, Command, LeaseName, Refusal, Reply, Revision, SessionId};
 use serde::Deserialize;
@@ -25,7 +25,9 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, check_applied, name, not_found, wait};
 use crate::limits::TTL_MS_DEFAULT;
-use crate::model::{self, AcquireLease, Lease, LeaseList, Revoke, Wide};
+use crate::model::{
+    AcquireLease, Lease, LeaseList, Revoke, Wide, {self},
+};
 use crate::page::Page;
 use crate::response::{At, Fault, tagged};
 use crate::routes::{ListParams, sessions};

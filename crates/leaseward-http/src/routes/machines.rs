@@ -4,12 +4,11 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use leaseward_failover::internal::default_deadline;
+use leaseward_failover::default_deadline;
 use leaseward_state::command::Condition;
 use leaseward_state::feature::QUERIES;
-use leaseward_state::internal::DrainCommand;
 use leaseward_state::label::LabelChange;
-use leaseward_state::machine::Cordon;
+use leaseward_state::machine::{Cordon, DrainCommand};
 use leaseward_state::{Code, Command, MachineName, Revision};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -17,7 +16,9 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::machine::DrainMachine;
-use crate::model::{self, ConfirmDead, LabelMachine, LabelReport, Machine, MachineList, Operation};
+use crate::model::{
+    ConfirmDead, LabelMachine, LabelReport, Machine, MachineList, Operation, {self},
+};
 use crate::page::Page;
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;

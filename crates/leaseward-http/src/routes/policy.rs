@@ -7,8 +7,10 @@ use axum::response::Response;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::feature::CLOCK_STEPS;
-use leaseward_state::internal::{LeaseCommand, SetKeyHistory};
-use leaseward_state::policy::{self, Pause};
+use leaseward_state::lease::LeaseCommand;
+use leaseward_state::policy::{
+    Pause, SetKeyHistory, {self},
+};
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Command, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;

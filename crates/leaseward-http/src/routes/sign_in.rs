@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use leaseward_raft::tls::tokens::{Secret, hash, spell};
-use leaseward_state::internal::{SignInCommand, SignInSecret, SignInStep};
+use leaseward_state::access::{SignInCommand, SignInSecret, SignInStep};
 use leaseward_state::{Code, TokenName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;

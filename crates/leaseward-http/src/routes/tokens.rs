@@ -4,8 +4,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::access::{AccessToken, Role};
-use leaseward_state::internal::{KEYS_READ_ROLE, KEYS_ROLE, create_key_token};
+use leaseward_state::access::{AccessToken, KEYS_READ_ROLE, KEYS_ROLE, Role};
+use leaseward_state::command::create_key_token;
 use leaseward_state::{Code, Command, State as ClusterState, TokenName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -16,8 +16,7 @@ use crate::model::{CreateToken, RevokeToken, Token, TokenDetails, TokenList};
 use crate::page::Page;
 use crate::problem;
 use crate::response::{At, Fault};
-use crate::routes::ListParams;
-use crate::routes::join_tokens;
+use crate::routes::{ListParams, join_tokens};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(get, create, revoke))

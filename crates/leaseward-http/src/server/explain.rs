@@ -1,14 +1,15 @@
 //! Explains a server's placement and health.
 
 use leaseward_core::internal::problems::{fencing_problems, is_reported_failed, is_unreachable};
-use leaseward_failover::internal::Obstacles;
+use leaseward_failover::Obstacles;
 use leaseward_failover::placement::{Choice, Load, Ranking, missing_device, rank};
-use leaseward_state::internal::{
-    CheckKind, failed_move, failure_of, grace_runs, has_failure_limit, mount_pin, retrying, server_grace_ms,
-    shell_word, unit_downtime, unit_of,
+use leaseward_state::server::{
+    Cause, Expired, Mount, Placement, Readiness, Server, ServerStatus, Wanted, failed_move, failure_of, grace_runs,
+    has_failure_limit, mount_pin, retrying, server_grace_ms,
 };
-use leaseward_state::server::{Cause, Expired, Mount, Placement, Readiness, Server, ServerStatus, Wanted};
-use leaseward_state::text::needs_escape;
+use leaseward_state::standby::CheckKind;
+use leaseward_state::text::{needs_escape, shell_word};
+use leaseward_state::unit::{unit_downtime, unit_of};
 use leaseward_state::{Event, ServerName, State};
 
 use super::events::proof;

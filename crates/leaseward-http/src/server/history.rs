@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward_core::limits::TTL;
-use leaseward_failover::internal::Obstacles;
+use leaseward_failover::Obstacles;
 use leaseward_failover::plan::was_lost_with_most;
 use leaseward_state::event::RecordedEvent;
-use leaseward_state::internal::notify::{QuorumLoss, quorum_losses};
+use leaseward_state::notify::{QuorumLoss, quorum_losses};
 use leaseward_state::server::{Cause, FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 

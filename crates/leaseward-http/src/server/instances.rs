@@ -1,13 +1,14 @@
 //! Describes a per-machine server by its instances: its phase and its explanation.
 
 use leaseward_core::internal::problems::halt;
-use leaseward_failover::internal::{InstanceRollout, InstanceSet};
-use leaseward_state::internal::is_serving;
-use leaseward_state::server::{Server, Wanted};
+use leaseward_failover::{InstanceRollout, InstanceSet};
+use leaseward_state::server::{Server, Wanted, is_serving};
 use leaseward_state::text::counted;
 use leaseward_state::{Refusal, ServerName, State};
 
-use super::model::{self, ServerPhase};
+use super::model::{
+    ServerPhase, {self},
+};
 use super::view;
 use crate::model::Explanation;
 use crate::view::explain::begin;

@@ -2,8 +2,10 @@
 //!
 //! Invariant: a check's output ends its string, where the filter for restricted readers removes it.
 
-use leaseward_state::internal::{CheckKind, Standby, check_result, join_hook_output, unit_obstacle};
+use leaseward_state::code::join_hook_output;
 use leaseward_state::server::Wanted;
+use leaseward_state::standby::{CheckKind, Standby, check_result};
+use leaseward_state::unit::unit_obstacle;
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::model::StandbyResult;

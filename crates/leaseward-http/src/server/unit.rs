@@ -5,8 +5,8 @@
 use futures_util::future::join_all;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
 use leaseward_state::feature::{SHARED_HOSTS, UNITS};
-use leaseward_state::internal::{ServerExtension, UnitObstacle, UnitTimeouts, escape_warning, unit_of};
-use leaseward_state::server::{Placement, ServerSpec};
+use leaseward_state::server::{Placement, ServerExtension, ServerSpec, escape_warning};
+use leaseward_state::unit::{UnitObstacle, UnitTimeouts, unit_of};
 use leaseward_state::{Code, MachineName, ServerName, State};
 
 use crate::api::Api;

@@ -2,11 +2,16 @@
 
 use leaseward_core::internal::problems::is_reported_failed;
 pub(crate) use leaseward_core::internal::problems::{is_stuck, link_outage, status_text as status};
-use leaseward_state::internal::{CheckKind, failure_of, is_pruned, retrying, server_grace_ms};
-use leaseward_state::server::{FailoverTarget, FenceEarned, Placement, Readiness, Server, ServerStatus, Wanted};
+use leaseward_state::server::{
+    FailoverTarget, FenceEarned, Placement, Readiness, Server, ServerStatus, Wanted, failure_of, is_pruned, retrying,
+    server_grace_ms,
+};
+use leaseward_state::standby::CheckKind;
 use leaseward_state::{MachineName, ServerName, State};
 
-use super::model::{self, ServerPhase};
+use super::model::{
+    ServerPhase, {self},
+};
 use super::spec::ServerFile;
 use crate::model::Duration;
 

@@ -1,7 +1,7 @@
 //! Explains where a service is active, or what keeps each candidate from hosting it.
 
 use leaseward_core::internal::problems::force_command;
-use leaseward_failover::internal::companion_obstacle;
+use leaseward_failover::companion_obstacle;
 use leaseward_state::service::{MigrationPolicy, Service, ServiceChange};
 use leaseward_state::{Event, ServiceName, State};
 

@@ -3,8 +3,7 @@
 //! Invariant: a reason comes last in its string, because a restricted reader's copy ends where program output begins.
 
 use leaseward_core::internal::problems::replica_failure;
-use leaseward_state::internal::{Duty, Position, ReplicaRecord, Replication};
-use leaseward_state::service::Service;
+use leaseward_state::service::{Duty, Position, ReplicaRecord, Replication, Service};
 use leaseward_state::{ServerName, ServiceName, State};
 
 use super::model::{ReplicaPhase, ServiceReplica};

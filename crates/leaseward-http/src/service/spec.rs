@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use leaseward_state::ServerName;
-use leaseward_state::internal::{ReplicaHook, ServiceExtension};
-use leaseward_state::service::{MigrationPolicy, ServiceCheck, ServiceSpec};
+use leaseward_state::service::{MigrationPolicy, ReplicaHook, ServiceCheck, ServiceExtension, ServiceSpec};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};

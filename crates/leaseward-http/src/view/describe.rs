@@ -1,9 +1,9 @@
 //! Renders events as human-readable text and machine-readable data.
 
 use leaseward_state::event::RecordedEvent;
-use leaseward_state::internal::{public_reason, without_stored_arguments};
 use leaseward_state::lease::GrantEnd;
 use leaseward_state::session::{Owner, SessionEnd};
+use leaseward_state::text::{public_reason, without_stored_arguments};
 use leaseward_state::{Event, State};
 use serde_json::{Value, json};
 

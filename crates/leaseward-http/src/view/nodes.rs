@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use leaseward_core::internal::problems::{Survey, SurveyedNode};
 use leaseward_raft::VotingEligibility;
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::notify::Problem;
 
 use crate::model::cluster::ClusterProblem;
 use crate::model::{DatabaseProblem, Node, NodeRole, NodeStats};

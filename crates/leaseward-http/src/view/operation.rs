@@ -8,10 +8,9 @@ mod instances;
 
 use std::collections::BTreeSet;
 
-use leaseward_failover::internal::{Obstacles, awaited_servers, running_timers};
+use leaseward_failover::{Obstacles, awaited_servers, running_timers};
 use leaseward_state::event::RecordedEvent;
-use leaseward_state::internal::failure_of;
-use leaseward_state::server::{Cause, Placement, Server, ServerStatus, Wanted};
+use leaseward_state::server::{Cause, Placement, Server, ServerStatus, Wanted, failure_of};
 use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMillis};
 
 use crate::model::{Duration, Operation, OperationPhase, OperationStep, OperationWait};

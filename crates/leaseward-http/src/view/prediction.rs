@@ -2,7 +2,7 @@
 
 use leaseward_failover::predict::{Estimate, Prediction as ServerPrediction, last_stop_ms};
 use leaseward_state::State;
-use leaseward_state::internal::timed_spec;
+use leaseward_state::unit::timed_spec;
 
 use crate::model::{Duration, Predicted, Prediction};
 

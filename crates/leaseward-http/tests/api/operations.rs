@@ -1,7 +1,7 @@
 //! Tests the lifecycle of operations: accepted, running, done, failed, superseded and compacted.
 
 use leaseward_state::command::{Assign, ServerReport};
-use leaseward_state::internal::DrainCommand;
+use leaseward_state::machine::DrainCommand;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{Cause, Certificate, Destination, Exit, FenceProof, ServerStatus};
 use leaseward_state::{Command, FencingToken, MachineName, Reply, Revision, ServerName, SessionId};

@@ -1,6 +1,6 @@
 //! Turns notify scripts into a server's `post_start` and `post_stop` hooks.
 
-use leaseward_state::internal::delegate;
+use leaseward_state::server::delegate;
 
 use super::config::{Event, Notify};
 use super::view::{View, report_differences};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use leaseward_state::internal::check_unit_name;
 use leaseward_state::server::OcfResource;
+use leaseward_state::unit::check_unit_name;
 
 use super::cib::{Cib, Pairs};
 use super::gaps;

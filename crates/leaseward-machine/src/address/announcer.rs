@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 

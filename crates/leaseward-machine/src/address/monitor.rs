@@ -8,7 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_state::limits::NETWORK_ENTRIES_MAX;
 use leaseward_state::network::{FaultyLink, LinkFault, NetworkReport, Route};
 use tokio::sync::watch;

@@ -6,7 +6,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use nix::sys::socket::{SockaddrIn, SockaddrIn6};
 use rustix::net::{
     AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, eth, ipproto, recv, send, socket_with,
@@ -14,10 +14,11 @@ use rustix::net::{
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, timeout_at};
 
-use super::Connection;
-use super::frame::{self, Mac};
+use super::frame::{
+    Mac, {self},
+};
 use super::link::Link;
-use super::segment;
+use super::{Connection, segment};
 use crate::limits::{ADDRESS_PROBE_WAIT, ADDRESS_PROBES, PROBE_FRAME_BYTES_MAX};
 use crate::os::kernel;
 

@@ -6,19 +6,26 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use leaseward_os::internal::{Account, find_user};
-use leaseward_state::internal::{is_exclusive_disk, without_credentials};
+use leaseward_os::{Account, find_user};
 use leaseward_state::server::{CheckContext, FenceLevel, FloatingAddress, HookStep, Mount, Probe, Reload, ServerSpec};
+use leaseward_state::text::without_credentials;
+use leaseward_state::unit::is_exclusive_disk;
 use nix::unistd::User;
 use rustix::thread::CapabilitySet;
 
 use super::finding::{Finding, State, bad, ok};
 use super::host::{nftables, privileges};
-use super::program::{self, Lookup};
+use super::program::{
+    Lookup, {self},
+};
 use crate::address::inspect;
-use crate::os::env_file::{self, EnvFile};
+use crate::os::env_file::{
+    EnvFile, {self},
+};
 use crate::os::{fstab, mounts};
-use crate::resources::mount::{self, stray};
+use crate::resources::mount::{
+    stray, {self},
+};
 use crate::shim::DEFAULT_PATH;
 use crate::supervisor::prepare;
 

@@ -1,7 +1,6 @@
 //! Checks a server's systemd unit against this machine. It starts and changes nothing.
 
-use leaseward_state::internal::InheritedTimeouts;
-use leaseward_state::server::ServerSpec;
+use leaseward_state::server::{InheritedTimeouts, ServerSpec};
 
 use super::finding::{Finding, State, bad, ok};
 use crate::unit::inspect::inspect_unit;

@@ -2,14 +2,16 @@
 //!
 //! Invariant: [`FeederLink::armed`] succeeds only if the watchdog is as good as the machine has told the cluster.
 
-use std::io::{self, ErrorKind};
+use std::io::{
+    ErrorKind, {self},
+};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use leaseward_os::internal::{SocketPath, spawn};
+use leaseward_os::{SocketPath, spawn};
 use leaseward_state::Code;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
@@ -19,7 +21,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tracing::{error, info, warn};
 
-use super::protocol::{self, Device, Holdings, ROLE, Reply, Request, Setting};
+use super::protocol::{
+    Device, Holdings, ROLE, Reply, Request, Setting, {self},
+};
 use crate::limits::{ACK_WAIT, FEEDER_POLL, FEEDER_WAIT};
 use crate::os::stall;
 use crate::shim::launch::Program;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::pin;
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::FencingToken;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Hook, HookStep};

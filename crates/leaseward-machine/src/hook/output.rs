@@ -18,7 +18,7 @@ pub(super) fn connect(log: &File, shim: Option<&Program>) -> io::Result<File> {
     let log = log.try_clone()?;
     let (reader, output) = log_pipe::open()?;
     let writer = shim.and_then(|shim| spawn(shim, &reader, &log).ok());
-    leaseward_os::internal::spawn(async move {
+    leaseward_os::spawn(async move {
         if let Some(mut writer) = writer
             && writer.wait().await.is_ok_and(|status| status.success())
         {

@@ -6,21 +6,24 @@
 //! Invariant: [`Tree::kill`] returns `Ok` only after a scan of all processes has found no member.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use serde::{Deserialize, Serialize};
 
 use crate::files;
 use crate::limits::TREE_KILL_WAIT;
-use crate::os::cgroup;
 use crate::os::clock::BootInstant;
-use crate::os::process::{self, ProcessId, is_gone, is_hidden, processes};
-use crate::os::stall;
+use crate::os::process::{
+    ProcessId, is_gone, is_hidden, processes, {self},
+};
+use crate::os::{cgroup, stall};
 
 /// Identifies a program and all the processes that it started.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use leaseward_state::internal::{DiskFault, DiskFaults};
+use leaseward_state::machine::{DiskFault, DiskFaults};
 use rustix::fs::{StatVfs, StatVfsMountFlags, stat, statvfs};
 
 use crate::limits::{DISK_FREE_BYTES_MIN, DISK_FREE_INODES_MIN};

@@ -7,13 +7,15 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, ErrorKind, Read};
+use std::io::{
+    ErrorKind, Read, {self},
+};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::str::Chars;
 
-use leaseward_os::internal::{Account, Credentials};
+use leaseward_os::{Account, Credentials};
 
 use super::writable::first_writable;
 use crate::limits::ENV_FILE_BYTES_MAX;

@@ -11,7 +11,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use leaseward_os::internal::Credentials;
+use leaseward_os::Credentials;
 use nix::sys::signal::Signal;
 use nix::unistd::ForkResult;
 use tokio::io::Interest;

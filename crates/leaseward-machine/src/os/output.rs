@@ -1,7 +1,7 @@
 //! Quotes a program's output in an error.
 
-use leaseward_os::internal::one_line;
-use leaseward_state::internal::join_hook_output;
+use leaseward_os::one_line;
+use leaseward_state::code::join_hook_output;
 
 use crate::limits::HOOK_TAIL_BYTES;
 

@@ -3,11 +3,13 @@
 //! Invariant: the walk goes down from the root, and stops at the first thing that the user can change. So the user
 //! cannot alter the answer, during the walk or after it.
 
-use std::fs::{self, Metadata};
+use std::fs::{
+    Metadata, {self},
+};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-use leaseward_os::internal::Credentials;
+use leaseward_os::Credentials;
 
 /// The kernel follows no more links in one path.
 const LINKS_MAX: usize = 40;

@@ -9,9 +9,10 @@
 
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::spawn_blocking;
-use leaseward_state::internal::{join_hook_output, public_reason, split_hook_output, without_credentials};
+use leaseward_os::spawn_blocking;
+use leaseward_state::code::{join_hook_output, split_hook_output};
 use leaseward_state::server::{HookStep, Mount};
+use leaseward_state::text::{public_reason, without_credentials};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 

@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::server::{HookStep, OcfResource, ServerKind, ServerStatus};
 
 use super::mount::{Mounted, holders, resolve_point, table};

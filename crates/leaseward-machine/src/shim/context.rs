@@ -13,7 +13,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_os::internal::SocketPath;
+use leaseward_os::SocketPath;
 use leaseward_state::server::{Exit, SignalName};
 use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;

@@ -10,21 +10,21 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{
+    Read, {self},
+};
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 
-use leaseward_os::internal::{Account, Credentials, DEFAULT_PATH};
-use leaseward_state::internal::program_name;
+use leaseward_os::{Account, Credentials, DEFAULT_PATH};
 use leaseward_state::server::ServerSpec;
+use leaseward_state::text::program_name;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::unistd::Pid;
 use rustix::fs::{Mode, OFlags};
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use crate::os::env_file;
-use crate::os::file_limit;
-use crate::os::kernel;
+use crate::os::{env_file, file_limit, kernel};
 use crate::shim::protocol::{Order, StartFailure, Work};
 
 /// A program with its environment, user and limits, prepared before the fork.

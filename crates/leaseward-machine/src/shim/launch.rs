@@ -13,7 +13,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::{SocketPath, spawn};
+use leaseward_os::{SocketPath, spawn};
 use leaseward_state::limits::NAME_BYTES_MAX;
 use leaseward_state::server::Exit;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
@@ -23,7 +23,9 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use self::spares::Spares;
-use crate::files::{self, Files, LiveRecord};
+use crate::files::{
+    Files, LiveRecord, {self},
+};
 use crate::limits::{ADOPT_WAIT, LAUNCH_WAIT, SHIM_LINGER};
 use crate::os::process::{Pidfd, ProcessId};
 use crate::shim::link::{Lines, Link};

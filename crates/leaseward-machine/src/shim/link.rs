@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::io;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_state::server::Exit;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;

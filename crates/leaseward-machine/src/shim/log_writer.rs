@@ -8,11 +8,13 @@
 //! - Both hold the pipe's reading end, so the death of either sends the server no SIGPIPE.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{
+    Read, Write, {self},
+};
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use leaseward_os::internal::Tail;
+use leaseward_os::Tail;
 use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};

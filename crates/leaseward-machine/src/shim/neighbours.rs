@@ -9,12 +9,14 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::server::{Mount, ServerSpec};
 use serde::Deserialize;
 
 use super::protocol::{Order, Work};
-use crate::files::{self, Files};
+use crate::files::{
+    Files, {self},
+};
 use crate::limits::STUCK_CHECK_INTERVAL;
 use crate::os::clock::BootInstant;
 use crate::os::fstab::is_same_disk;

@@ -13,7 +13,7 @@ use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-use leaseward_os::internal::SocketPath;
+use leaseward_os::SocketPath;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, send, setsockopt, socketpair, sockopt};
@@ -22,16 +22,19 @@ use nix::unistd::Pid;
 
 use super::entry::Options;
 use super::exec::{Job, silence_stdin, silence_stdout};
-use super::init;
-use super::isolate::{self, Isolation, Maps};
+use super::isolate::{
+    Isolation, Maps, {self},
+};
 use super::log_writer::LogWriter;
 use super::ocf::site::{Mark, Site};
 use super::reaper::Workload;
 use super::serve::Shim;
 use super::timer::KillTimer;
 use super::unit::fence::UnitFence;
-use super::{Channel, systemctl, unfenced};
-use crate::files::{self, Files, LiveRecord};
+use super::{Channel, init, systemctl, unfenced};
+use crate::files::{
+    Files, LiveRecord, {self},
+};
 use crate::limits::DEADLINE_AHEAD_MAX;
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::kernel;

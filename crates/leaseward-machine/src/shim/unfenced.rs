@@ -12,16 +12,20 @@
 use std::io;
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::Backoff;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::files::{self, Files};
+use crate::files::{
+    Files, {self},
+};
 use crate::limits::UNFENCED_POLL;
-use crate::os::process::{self, Pidfd, ProcessId};
+use crate::os::process::{
+    Pidfd, ProcessId, {self},
+};
 
 /// The shim's option that selects this mode. Without it, a shim that cannot create a namespace starts nothing.
 pub(super) const OPTION: &str = "--unfenced";

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::Backoff;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerOptions, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -18,7 +18,9 @@ use crate::os::clock::BootInstant;
 use crate::os::file_limit;
 use crate::os::process::Pidfd;
 use crate::resources::obstacle::Obstacle;
-use crate::resources::{self, Failure};
+use crate::resources::{
+    Failure, {self},
+};
 use crate::shim::launch::Running;
 use crate::shim::link::Link;
 use crate::shim::protocol::{Order, Work};

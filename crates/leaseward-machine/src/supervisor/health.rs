@@ -8,7 +8,7 @@ pub(crate) mod unit;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::{Backoff, spawn_blocking};
+use leaseward_os::{Backoff, spawn_blocking};
 use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,12 +3,14 @@
 //! Invariant: the oldest lines are dropped without disturbing the writer or losing new output. Where the file system
 //! can, the start of the file is cut out. Otherwise a hole frees its blocks, and the file keeps its length.
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::sleep;
 use tracing::warn;

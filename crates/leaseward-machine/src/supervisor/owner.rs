@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::{TaskSet, spawn_blocking};
+use leaseward_os::{TaskSet, spawn_blocking};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::token::FencingToken;

@@ -8,14 +8,16 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use leaseward_os::internal::TaskSet;
-use leaseward_state::internal::program_name;
+use leaseward_os::TaskSet;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
+use leaseward_state::text::program_name;
 use leaseward_state::token::FencingToken;
 
 use super::{Supervisor, SupervisorConfig};
-use crate::files::{self, Files};
+use crate::files::{
+    Files, {self},
+};
 use crate::hook::{StandaloneHook, kill_leftovers};
 use crate::shim::{DEFAULT_PATH, ocf};
 

@@ -10,9 +10,9 @@ use std::process::Stdio;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use leaseward_os::internal::{Account, clean_command, kill_group, spawn_blocking};
-use leaseward_state::internal::{program_name, without_credentials};
+use leaseward_os::{Account, clean_command, kill_group, spawn_blocking};
 use leaseward_state::server::{CheckContext, HealthCheck, Probe, ServerKind, ServerSpec};
+use leaseward_state::text::{program_name, without_credentials};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -20,10 +20,9 @@ use tokio::sync::{Mutex, Semaphore};
 use tracing::warn;
 
 use crate::limits::{BLOCKED_SPAWNS_MAX, PID_FILE_POLL, STATUS_LINE_BYTES_MAX};
-use crate::os::family;
-use crate::os::kernel;
 use crate::os::process::ProcessId;
 use crate::os::spawn::spawn;
+use crate::os::{family, kernel};
 use crate::shim::context::{Call, CallError, Context, Exec, ExecOutput};
 use crate::shim::protocol::Order;
 use crate::shim::{environment, ocf};

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-use leaseward_os::internal::{spawn, spawn_blocking};
-use leaseward_state::internal::{CheckKind, StandbyOrder, program_name};
+use leaseward_os::{spawn, spawn_blocking};
 use leaseward_state::server::HookStep;
+use leaseward_state::standby::{CheckKind, StandbyOrder};
+use leaseward_state::text::program_name;
 use tokio::sync::watch;
 
 use super::Supervisor;

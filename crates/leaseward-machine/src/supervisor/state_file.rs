@@ -6,11 +6,10 @@
 //! - A separate task writes the file, because its disk may hang.
 //! - A file on one of the server's own mounts is written only while that is mounted. Directories are not created.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
-use leaseward_os::internal::{Durability, Replacement, spawn, spawn_blocking};
+use leaseward_os::{Durability, Replacement, spawn, spawn_blocking};
 use leaseward_state::server::ServerSpec;
 use tokio::sync::watch;
 use tracing::warn;

@@ -6,13 +6,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use leaseward_state::internal::check_unit_name;
+use leaseward_state::unit::check_unit_name;
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::Cgroup;
 use super::drop_ins::file_for;
 use super::names::{Lease, create_run_dir, read_record, write_record};
-use super::systemd::{self, Properties};
+use super::systemd::{
+    Properties, {self},
+};
 
 /// The properties that list the units which systemd stops together with a unit.
 const DEPENDED_ON_BY: [&str; 5] = ["RequiredBy", "RequisiteOf", "BoundBy", "ConsistsOf", "PropagatesStopTo"];

@@ -3,12 +3,14 @@
 //! Invariant: a file is durable before it counts as written, or its unit could start at the boot after a power loss.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::{Durability, Replacement};
 
 use super::names::Lease;
 

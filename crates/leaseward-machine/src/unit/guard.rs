@@ -12,16 +12,19 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use leaseward_state::internal::{UnitOrders, UnitServer, UnitStatus};
+use leaseward_state::unit::{UnitOrders, UnitServer, UnitStatus};
 use tracing::info;
 
-use super::dependents;
-use super::drop_ins::{self, DropIns, SERVER_LINE, server_of};
+use super::drop_ins::{
+    DropIns, SERVER_LINE, server_of, {self},
+};
 use super::inspect::{UnitInspection, inspect};
 use super::names::{GUARD_FILE, Lease};
 use super::setup::{UnitSetup, is_disk_unit};
-use super::shared;
-use super::systemd::{self, Properties};
+use super::systemd::{
+    Properties, {self},
+};
+use super::{dependents, shared};
 
 /// Begins a guard's first line, which names the agent's run directory. No two agents share one.
 const AGENT_LINE: &str = "# Written by the Leaseward agent of ";

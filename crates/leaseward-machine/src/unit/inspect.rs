@@ -1,10 +1,12 @@
 //! Decides whether a unit can run as a server on this machine. It changes nothing.
 
-use leaseward_state::internal::unit_delegate;
+use leaseward_state::server::unit_delegate;
 
 use super::cgroup::Cgroup;
 use super::names::Lease;
-use super::systemd::{self, Properties};
+use super::systemd::{
+    Properties, {self},
+};
 
 /// Programs that do no work. A unit that runs nothing else only groups other units.
 const EMPTY_PROGRAMS: [&str; 3] = ["true", "echo", ":"];

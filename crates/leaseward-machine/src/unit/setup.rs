@@ -6,15 +6,21 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use leaseward_state::internal::{UnitTimeouts, is_exclusive_disk, unit_delegate};
-use leaseward_state::server::Mount;
+use leaseward_state::server::{Mount, unit_delegate};
+use leaseward_state::unit::{UnitTimeouts, is_exclusive_disk};
 
-use super::dependents::{self, Dependent, Starters};
+use super::dependents::{
+    Dependent, Starters, {self},
+};
 use super::drop_ins::DropIns;
 use super::names::escape_path;
 use super::shared;
-use super::systemd::{self, Properties};
-use crate::os::fstab::{self, is_same_disk};
+use super::systemd::{
+    Properties, {self},
+};
+use crate::os::fstab::{
+    is_same_disk, {self},
+};
 use crate::os::mounts::{device, resolve_point};
 
 /// The templates that write to a disk before systemd mounts it.

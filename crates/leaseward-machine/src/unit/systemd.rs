@@ -8,9 +8,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use leaseward_os::internal::exits_within;
-use leaseward_state::internal::UnitTimeouts;
+use leaseward_os::exits_within;
 use leaseward_state::server::Exit;
+use leaseward_state::unit::UnitTimeouts;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::names::GUARD_FILE;

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use leaseward_machine::internal::MountScanner;
 use leaseward_state::Revision;
-use leaseward_state::internal::{MountOrder, MountStatus};
+use leaseward_state::unit::{MountOrder, MountStatus};
 use leaseward_test_support::wait::block_until;
 
 use super::mounts::{Loop, needs_root};

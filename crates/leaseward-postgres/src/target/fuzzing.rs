@@ -1,10 +1,12 @@
 //! Fuzzing entry points. They read no file or environment variable, and open no connection.
 
-use leaseward_os::internal::parse_addresses;
+use leaseward_os::parse_addresses;
 use rustls::pki_types::CertificateDer;
 
 use super::Target;
-use super::certificate::{self, Expiry};
+use super::certificate::{
+    Expiry, {self},
+};
 use super::environment::Environment;
 use super::password::look_up;
 use super::url::with_option;

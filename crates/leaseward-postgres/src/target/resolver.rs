@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
 
-use leaseward_os::internal::{CachedName, Durability, Replacement, format_addresses, parse_addresses};
+use leaseward_os::{CachedName, Durability, Replacement, format_addresses, parse_addresses};
 use tokio::time::timeout;
 
 use crate::error::DatabaseError;

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
-use leaseward_os::internal::{Trust, read_certificates};
+use leaseward_os::{Trust, read_certificates};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::{
@@ -18,7 +18,9 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureSch
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::certificate::{self, Expiry};
+use super::certificate::{
+    Expiry, {self},
+};
 use super::url::{Options, invalid};
 use crate::error::DatabaseError;
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use tokio::io::{AsyncRead, BufReader, split};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
@@ -17,7 +17,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use crate::codec::Kind;
 use crate::limits::{HELLO_TIMEOUT, PEER_PING_INTERVAL, UPLOAD_BYTES_PER_SECOND_MIN};
 use crate::net::connector::Connector;
-use crate::net::frame::{self, FrameError};
+use crate::net::frame::{
+    FrameError, {self},
+};
 use crate::net::outbox::{Outbox, outbox};
 use crate::net::path::Path;
 use crate::net::progress::{BytesReceived, CountingReader, while_growing};

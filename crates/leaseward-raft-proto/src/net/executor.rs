@@ -3,7 +3,7 @@
 //! Invariant: work on the consensus thread neither blocks nor takes time in proportion to the state, because
 //! heartbeats and confirmations would wait for it.
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use tokio::runtime::Handle;
 
 /// A node's runtimes. By default, all work stays on the runtime of its caller.

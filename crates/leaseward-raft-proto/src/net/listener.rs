@@ -6,7 +6,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_state::Code;
 use tokio::io::{BufReader, split};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -14,13 +14,19 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use tracing::{debug, warn};
 
 use self::admission::{Admission, refuse_oversized};
-use crate::codec::{self, Kind};
+use crate::codec::{
+    Kind, {self},
+};
 use crate::limits::{
     CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_REQUESTS_MAX, HELLO_TIMEOUT, IDLE_TIMEOUT, REQUESTS_PER_CONNECTION_MAX,
 };
-use crate::net::caller::{self, Caller, Credential};
+use crate::net::caller::{
+    Caller, Credential, {self},
+};
 use crate::net::executor::{Executor, Executors};
-use crate::net::frame::{self, FrameError};
+use crate::net::frame::{
+    FrameError, {self},
+};
 use crate::net::inbox::{ClientBudget, Inbox};
 use crate::net::origin::Origin;
 use crate::net::outbox::outbox;

@@ -3,7 +3,7 @@
 //! Invariant: the attempt outlives the requests that wait for it. Otherwise a peer whose handshake takes longer than
 //! their timeouts could never be reached.
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-use leaseward_os::internal::{CachedName, Durability, Replacement, format_addresses, parse_addresses, spawn_blocking};
+use leaseward_os::{CachedName, Durability, Replacement, format_addresses, parse_addresses, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;

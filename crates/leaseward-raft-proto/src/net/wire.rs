@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_state::internal::{Doc, NamedPoll};
+use leaseward_state::doc::Doc;
+use leaseward_state::named_polls::NamedPoll;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::service::ServiceOrder;
 use leaseward_state::tls::CertificateStatus;
@@ -29,14 +30,23 @@ use crate::stored::{Entry, LogPosition, Membership, StoredMembership, Vote};
 use crate::tls::tokens::Secret;
 use crate::types::{NodeId, NodeInfo};
 
+#[doc(hidden)]
+pub use self::AgentQuery as Question;
+#[doc(hidden)]
+pub use self::AgentQueryKind as About;
+#[doc(hidden)]
+pub use self::AgentQueryResult as Told;
+#[doc(hidden)]
+pub use self::HeldLeases as Held;
+#[doc(hidden)]
+pub use self::LeaderAckAges as HeardAgo;
+#[doc(hidden)]
+pub use self::RpcRequest as Ask;
+#[doc(hidden)]
+pub use self::RpcResponse as Answer;
 pub use self::agent::{ActionRequest, AgentQuery, AgentQueryKind, AgentQueryResult, ServerAction};
 pub use self::security::{EnrolRequest, Issued};
 pub use self::views::{LeaseView, MachineView, SetOrder, SetView, VersionOrder};
-#[doc(hidden)]
-pub use self::{
-    AgentQuery as Question, AgentQueryKind as About, AgentQueryResult as Told, HeldLeases as Held,
-    LeaderAckAges as HeardAgo, RpcRequest as Ask, RpcResponse as Answer,
-};
 
 /// The protocol version. Both sides of a connection must use the same one.
 pub const PROTOCOL: u16 = 1;

@@ -9,15 +9,17 @@
 //! - A transfer never stops, even if other software keeps the queue full.
 //! - A delay that outlasts the slowest sending counts as distance, but only up to [`ROUTE_ROUND_TRIP_MAX`].
 
-use std::io::{self, IoSlice};
+use std::io::{
+    IoSlice, {self},
+};
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use leaseward_os::internal::{SendState, limit_unsent};
-use leaseward_state::internal::SafetyRule;
+use leaseward_os::{SendState, limit_unsent};
+use leaseward_state::rules::SafetyRule;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};

@@ -1,6 +1,6 @@
 //! Runs blocking work on separate threads, and lowers the priority of threads whose work can wait.
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use rustix::process::{getpid, getpriority_process, setpriority_process};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tracing::debug;

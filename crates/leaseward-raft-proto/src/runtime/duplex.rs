@@ -1,6 +1,6 @@
 //! The stream interfaces that TCP, TLS and the simulated network share.
 
-use leaseward_os::internal::SendState;
+use leaseward_os::SendState;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A stream in both directions.

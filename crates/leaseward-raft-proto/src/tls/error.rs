@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use leaseward_state::Code;
-use leaseward_state::internal::CodedError;
-use leaseward_state::internal::plain_tls_error;
+use leaseward_state::code::CodedError;
+use leaseward_state::plain_errors::plain_tls_error;
 use leaseward_state::propose::NotCommitted;
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, OtherError};

@@ -6,12 +6,14 @@ use std::fs::{self};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::{Durability, Replacement};
 use leaseward_state::tls::{Authority, Trust};
 
 use super::error::failed;
 use super::{Key, Signer, TlsError, to_pem};
-use crate::codec::{self, Kind};
+use crate::codec::{
+    Kind, {self},
+};
 use crate::runtime::disk::sync_names;
 
 const TRUST: Kind = Kind { name: "TLS policy", code: 0x12, version: 1, max: 1 << 20 };

@@ -79,7 +79,7 @@ async fn after_rotations_old_clients_work_and_old_machine_certificates_do_not() 
     let client = ClientTls::from_ca_file(&dir.path().join("ca.pem")).unwrap();
     for _ in 0..crate::limits::CA_CHAIN_MAX {
         ca = Signer::generate().unwrap().succeeding(&ca).unwrap();
-        assert_eq!(internal::authority_chain(ca.authority()).len(), 1, "the expiry of an earlier CA does not count");
+        assert_eq!(authority_chain(ca.authority()).len(), 1, "the expiry of an earlier CA does not count");
         let (node, _dir) = machine(&ca, &trust(&ca), Voter, wall_millis());
         assert_eq!(handshake(&client, &node).await, Ok(None));
         assert_eq!(handshake(&ClientTls::pinned(ca.authority().id), &node).await, Ok(None));

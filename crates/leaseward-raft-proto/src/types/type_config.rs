@@ -58,7 +58,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        leaseward_os::internal::spawn(future)
+        leaseward_os::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_state::{SessionId, Term};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use openraft::ServerState;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};

@@ -9,16 +9,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
-use leaseward_state::internal::SafetyRule;
+use leaseward_os::Backoff;
+use leaseward_state::rules::SafetyRule;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use crate::consensus::election::LeaderContact;
 use crate::limits::SILENT_AFTER;
-use crate::net::internal::until_allowed;
 use crate::net::links::Links;
+use crate::net::until_allowed;
 use crate::net::wire::{Purpose, RpcRequest};
 use crate::settings::Timing;
 use crate::types::{Metrics, NodeId};

@@ -16,7 +16,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::Instant;

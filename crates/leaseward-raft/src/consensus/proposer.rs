@@ -11,8 +11,8 @@
 
 use std::sync::Arc;
 
-use leaseward_os::internal::spawn;
-use leaseward_state::internal::is_key_traffic;
+use leaseward_os::spawn;
+use leaseward_state::command::is_key_traffic;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Command, Request, UnixMillis};
 use openraft::ServerState;
@@ -113,7 +113,7 @@ pub(crate) fn has_priority(command: &Command) -> bool {
     match command {
         Command::As { command, .. } | Command::Authorized { command, .. } => has_priority(command),
         Command::Service(service) if service.is_report() => true,
-        _ if leaseward_state::internal::ReplicaAction::is_report(command) => true,
+        _ if leaseward_state::service::ReplicaAction::is_report(command) => true,
         _ => command.is_internal() || matches!(command, Command::ReportServer { .. }),
     }
 }
@@ -336,7 +336,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn writes_to_keys_yield_to_later_commands() {
         let (batcher, mut queue) = Batcher::queue();
-        let keys = Request::from(Command::from(leaseward_state::internal::kv::KvCommand::Revoke { id: 1 }));
+        let keys = Request::from(Command::from(leaseward_state::kv::KvCommand::Revoke { id: 1 }));
         let mut all = Box::pin(futures_util::future::join(batcher.submit(keys.clone()), batcher.submit(ordinary(1))));
         assert!(timeout(Duration::from_millis(1), &mut all).await.is_err());
         assert!(queue.gather().into_iter().map(|proposal| proposal.request).eq([ordinary(1), keys]));

@@ -25,8 +25,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
-use leaseward_state::internal::unconfirmed_claim;
+use leaseward_os::spawn;
+use leaseward_state::machine::unconfirmed_claim;
 use leaseward_state::propose::Propose;
 use leaseward_state::session::Owner;
 use leaseward_state::{Revision, SessionId, State, Term};

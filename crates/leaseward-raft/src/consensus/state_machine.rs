@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leaseward_state::internal::{Touched, expires_more_replies, is_key_traffic};
+use leaseward_state::command::is_key_traffic;
 use leaseward_state::record::RecordKey;
+use leaseward_state::state::{Touched, expires_more_replies};
 use leaseward_state::{Code, Command, Entry, Request, Revision, State, Term};
 use openraft::storage::RaftStateMachine;
 use openraft::{

@@ -9,8 +9,8 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use leaseward_state::State;
-pub(crate) use leaseward_state::internal::Topic;
-use leaseward_state::internal::kv::{Bytes, KvStore};
+use leaseward_state::kv::{Bytes, KvStore};
+pub(crate) use leaseward_state::poll::Topic;
 use leaseward_state::record::RecordKey;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;

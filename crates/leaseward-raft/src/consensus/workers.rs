@@ -8,12 +8,12 @@
 
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
-use leaseward_state::internal::SafetyRule;
+use leaseward_os::spawn;
+use leaseward_state::rules::SafetyRule;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::net::internal::Executor;
+use crate::net::Executor;
 
 /// Probes a runtime with an empty task. Clones share the probe.
 #[derive(Clone, Default)]
@@ -78,7 +78,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::net::internal::Executors;
+    use crate::net::Executors;
 
     #[tokio::test]
     async fn blocked_runtime_is_stuck_until_it_runs_again() {

@@ -3,12 +3,14 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_postgres::DatabaseError;
 use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 
-use crate::codec::{self, Kind};
+use crate::codec::{
+    Kind, {self},
+};
 use crate::consensus::state_machine::{Published, StateMachine, joined, may_take_long};
 use crate::limits::{APPEND_BYTES_MAX, RECORD_BYTES_MAX};
 use crate::storage::store::AppliedTo;

@@ -9,8 +9,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_postgres::Database;
-use leaseward_postgres::internal::{can_authenticate, exemption, set_exempt};
+use leaseward_postgres::{Database, can_authenticate, exemption, set_exempt};
 use leaseward_state::feature::SAFE_DEFAULTS;
 use tokio::time::sleep;
 use tracing::{info, warn};

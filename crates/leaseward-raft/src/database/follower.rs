@@ -7,8 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_postgres::internal::{is_head_locked, set_attempt_timeout};
-use leaseward_postgres::{DatabaseError, Reign, SCHEMA_VERSION, Tables};
+use leaseward_postgres::{DatabaseError, Reign, SCHEMA_VERSION, Tables, is_head_locked, set_attempt_timeout};
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;

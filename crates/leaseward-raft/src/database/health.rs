@@ -3,8 +3,7 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use leaseward_postgres::internal::{certificate_expiry, survey};
-use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables};
+use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables, certificate_expiry, survey};
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};

@@ -11,9 +11,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use leaseward_os::internal::TaskSet;
-use leaseward_postgres::internal::set_attempt_timeout;
-use leaseward_postgres::{DatabaseError, Reign, Tables};
+use leaseward_os::TaskSet;
+use leaseward_postgres::{DatabaseError, Reign, Tables, set_attempt_timeout};
 use leaseward_state::Term;
 use leaseward_state::propose::NotCommitted;
 use openraft::ServerState;

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_state::{Code, MachineName};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};

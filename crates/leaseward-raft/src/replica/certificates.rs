@@ -27,9 +27,8 @@ use crate::replica::local::LocalNode;
 use crate::replica::view::NodeView;
 use crate::runtime::BoxedFuture;
 use crate::runtime::clock::wall_millis;
-use crate::tls::internal::locks_out_openssl;
 use crate::tls::tokens::{Secret, hash};
-use crate::tls::{Certificate, Key, Signer, Tls, TlsError, is_due};
+use crate::tls::{Certificate, Key, Signer, Tls, TlsError, is_due, locks_out_openssl};
 use crate::types::{NodeId, VotingEligibility};
 
 impl Replica {

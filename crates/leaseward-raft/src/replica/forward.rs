@@ -14,8 +14,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
-use leaseward_state::internal::{CodedError, check_names, is_decodable, is_key_traffic};
+use leaseward_os::Backoff;
+use leaseward_state::code::CodedError;
+use leaseward_state::command::{check_names, is_decodable, is_key_traffic};
 use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
 use leaseward_state::{Code, Command, Request, RequestKey, Revision, Term};

@@ -11,9 +11,9 @@ pub(super) mod superseded;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use leaseward_postgres::internal::exemption;
+use leaseward_postgres::exemption;
 use leaseward_state::Code;
-use leaseward_state::internal::NodeHealth;
+use leaseward_state::machine::NodeHealth;
 use tokio::sync::watch;
 use tracing::error;
 

@@ -13,7 +13,7 @@ use tracing::warn;
 use self::space_keeper::SpaceKeeper;
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, PEER_ACKS_INTERVAL, SNAPSHOT_VERIFY_INTERVAL};
-use crate::net::internal::prefetch;
+use crate::net::prefetch;
 use crate::replica::forward::Forwarder;
 use crate::replica::health::Health;
 use crate::replica::leader_transfer::LeaderTransfer;

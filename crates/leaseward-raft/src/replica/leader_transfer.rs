@@ -11,8 +11,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use leaseward_os::internal::spawn;
-use leaseward_state::internal::SafetyRule;
+use leaseward_os::spawn;
+use leaseward_state::rules::SafetyRule;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{info, warn};

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use leaseward_postgres::internal::{can_authenticate, certificate_expiry, exemption};
-use leaseward_postgres::{BULK_WITHIN, Database, Tables};
+use leaseward_postgres::{BULK_WITHIN, Database, Tables, can_authenticate, certificate_expiry, exemption};
 use leaseward_state::{Code, UnixMillis};
 
 use crate::database::exemption::inherit_exemption;

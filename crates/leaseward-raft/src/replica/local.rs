@@ -6,13 +6,13 @@ use std::sync::Mutex;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use tracing::warn;
 
 use crate::Database;
+use crate::net::Executors;
 use crate::net::connection::{CallError, Connection};
 use crate::net::connector::Connector;
-use crate::net::internal::Executors;
 use crate::net::links::Links;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::settings::Settings;

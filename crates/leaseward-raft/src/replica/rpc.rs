@@ -24,18 +24,17 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use leaseward_state::Code;
-use leaseward_state::internal::CodedError;
+use leaseward_state::code::CodedError;
 use leaseward_state::propose::NotCommitted;
 use tokio::time::Instant;
 
 use crate::consensus::peer_acks::Arrival;
 use crate::legacy;
-use crate::net::BytesReceived;
 use crate::net::caller::{Caller, Credential};
-use crate::net::internal::Executors;
 use crate::net::listener::Serve;
 use crate::net::origin::Origin;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
+use crate::net::{BytesReceived, Executors};
 use crate::replica::agent_queries::AgentQueries;
 use crate::replica::blobs::Content;
 use crate::replica::certificates::Certificates;

@@ -15,21 +15,21 @@ use crate::consensus::peer_acks::PeerTracker;
 use crate::consensus::proposer::Batcher;
 use crate::consensus::sessions::Sessions;
 use crate::net::connector::Connector;
-use crate::net::internal::Executors;
-use crate::net::listener;
 use crate::net::transport::{Listener, Transport};
+use crate::net::{Executors, listener};
 use crate::replica::blobs::Content;
 use crate::replica::certificates::{Certificates, upkeep};
 use crate::replica::error::StartError;
 use crate::replica::forward::Forwarder;
 use crate::replica::health::marker::Divergence;
 use crate::replica::health::rivals::Rivals;
-use crate::replica::health::superseded;
-use crate::replica::health::{Health, divergence};
+use crate::replica::health::{Health, divergence, superseded};
 use crate::replica::local::LocalNode;
 use crate::replica::log::attach;
 use crate::replica::membership::{Members, addresses, autopilot, formation, join, removal};
-use crate::replica::open::{self, Opened};
+use crate::replica::open::{
+    Opened, {self},
+};
 use crate::replica::restore::check_finished;
 use crate::replica::rpc::{PeerServer, Server};
 use crate::replica::start::log::LogStarter;

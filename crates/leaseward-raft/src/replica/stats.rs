@@ -1,7 +1,7 @@
 //! Reports a node's measurements to its peers and to the metrics endpoint.
 
-use leaseward_state::internal::notify::{Problem, RenewalGap};
-use leaseward_state::internal::{BackupReport, NodeHealth};
+use leaseward_state::machine::{BackupReport, NodeHealth};
+use leaseward_state::notify::{Problem, RenewalGap};
 use prometheus::{Histogram, Registry};
 
 use crate::replica::Replica;
@@ -87,7 +87,7 @@ pub fn set_unreachable(replica: &Replica, voters: Vec<crate::NodeId>) {
 /// Returns the time that a timeout adds for the network, if the request may involve any of a node's peers.
 #[must_use]
 pub fn network_allowance(replica: &Replica) -> std::time::Duration {
-    crate::net::internal::allowance(replica.parts.node.links().longest_round_trip())
+    crate::net::allowance(replica.parts.node.links().longest_round_trip())
 }
 
 /// Returns a counter of the config content and snapshots that a node sends to its peers. It may restart at any time.

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Weak};
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use tokio::sync::watch;
 
 use crate::replica::Replica;

@@ -6,17 +6,21 @@
 //! - An identity is used only once its file name is durable, whichever process wrote it.
 //! - An interrupted bootstrap resumes at the next start, and a cluster is never bootstrapped twice.
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::{Durability, Replacement};
 use leaseward_state::Code;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{self, CodecError, Kind};
+use crate::codec::{
+    CodecError, Kind, {self},
+};
 use crate::runtime::disk::sync_names;
 use crate::runtime::private;
 use crate::types::NodeId;

@@ -15,8 +15,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use leaseward_state::State;
-use leaseward_state::internal::estimated_records;
 use leaseward_state::record::RecordKey;
+use leaseward_state::state::estimated_records;
 use tokio::time::Instant;
 use tracing::error;
 
@@ -255,7 +255,7 @@ async fn run_simulated(shared: Arc<Shared>, mut target: Target) {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_state::internal::kv::{KvCommand, Op, Put};
+    use leaseward_state::kv::{KvCommand, Op, Put};
     use leaseward_state::{ClusterMillis, Command, Entry, SessionId, Term, UnixMillis};
 
     use super::*;

@@ -1,6 +1,7 @@
 //! Samples of the commands about a machine's host and TTL, and about the history of keys.
 
-use leaseward_state::internal::{KeyHistory, MachineCommand, SetKeyHistory};
+use leaseward_state::machine::MachineCommand;
+use leaseward_state::policy::{KeyHistory, SetKeyHistory};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Command, Revision, SessionId, Term};
 

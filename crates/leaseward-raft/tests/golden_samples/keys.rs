@@ -1,8 +1,8 @@
 //! Samples of the key-value store's commands and records.
 
 use leaseward_state::access::{AccessToken, Role};
-use leaseward_state::internal::create_token;
-use leaseward_state::internal::kv::*;
+use leaseward_state::command::create_token;
+use leaseward_state::kv::*;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{ClusterMillis, Command, Entry, State, Term, UnixMillis, feature};
 

@@ -1,6 +1,6 @@
 //! Samples of the commands of receivers.
 
-use leaseward_state::internal::notify::{
+use leaseward_state::notify::{
     EventKind, Format, Notification, NotifyCommand, Observation, ReceiverName, ReceiverSpec, TestResult,
 };
 use leaseward_state::{Command, Revision, Term, UnixMillis};

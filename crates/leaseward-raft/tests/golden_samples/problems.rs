@@ -1,9 +1,7 @@
 //! Samples of the commands about lasting problems, refused notifications and the marks of servers.
 
-use leaseward_state::internal::ServerCommand;
-use leaseward_state::internal::notify::{
-    EventKind, NotifyCommand, Observation, Problem, QuorumLoss, ReceiverSpec, Urgency,
-};
+use leaseward_state::notify::{EventKind, NotifyCommand, Observation, Problem, QuorumLoss, ReceiverSpec, Urgency};
+use leaseward_state::server::ServerCommand;
 use leaseward_state::{Command, Revision, Term, UnixMillis};
 
 use super::machine;

@@ -1,7 +1,6 @@
 //! Samples of the types for services.
 
-use leaseward_state::internal::{Duty, DutyResult, HostRun, Position, ReplicaAction, ReplicaHook, ServiceExtension};
-use leaseward_state::service::*;
+use leaseward_state::service::{Duty, DutyResult, HostRun, Position, ReplicaAction, ReplicaHook, ServiceExtension, *};
 use leaseward_state::{ClusterMillis, FencingToken, Revision, ServiceName, Term, UnixMillis};
 
 use super::{machine, server};

@@ -6,16 +6,17 @@ use leaseward_raft::net::wire::{EnrolRequest, Issued, LeaseView, RpcRequest, Rpc
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
-use leaseward_state::config::Digest;
-use leaseward_state::internal::kv::KeyRange;
-use leaseward_state::internal::{
-    Departure, DiskFault, Doc, DrainCommand, Extension, InputReads, InputsPoll, InstanceAction, InstanceCommand,
-    KeyChangesPoll, KeyCursor, KeysPoll, LeaseCommand, Rearrange, ReportDisks, ReportPlaces, SetPlaces, TeardownPoll,
-    TimerExtension,
-};
+use leaseward_state::config::{Digest, InputReads, InputsPoll, ReportPlaces, SetPlaces};
+use leaseward_state::doc::Doc;
+use leaseward_state::extension::Extension;
+use leaseward_state::kv::{KeyChangesPoll, KeyCursor, KeyRange, KeysPoll};
 use leaseward_state::label::{LabelChange, LabelSources};
+use leaseward_state::lease::LeaseCommand;
+use leaseward_state::machine::{DiskFault, DrainCommand, ReportDisks};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
 use leaseward_state::record::{Record, RecordKey};
+use leaseward_state::server::{Departure, InstanceAction, InstanceCommand, Rearrange, TeardownPoll};
+use leaseward_state::timer::TimerExtension;
 use leaseward_state::tls::*;
 use leaseward_state::{Command, Event, Refusal, Revision, SessionId, UnixMillis};
 
@@ -154,8 +155,8 @@ pub(crate) fn all_commands() -> Vec<Command> {
             .into(),
         ],
         vec![
-            leaseward_state::internal::ReportStandby {
-                kind: leaseward_state::internal::CheckKind::Standby,
+            leaseward_state::standby::ReportStandby {
+                kind: leaseward_state::standby::CheckKind::Standby,
                 machine: machine(),
                 session: SessionId(1),
                 server: super::server(),
@@ -180,7 +181,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         services::replica_commands(),
         instance_commands(),
         super::keys::commands(),
-        vec![leaseward_state::internal::StopRun { timer: timers::name(), run: None }.into()],
+        vec![leaseward_state::timer::StopRun { timer: timers::name(), run: None }.into()],
         vec![LeaseCommand::ReplaceMaxTtl { from_ms: 5, to_ms: 6 }.into()],
         console_commands(),
         super::notify::commands(),
@@ -202,15 +203,16 @@ fn places_report() -> Command {
 }
 
 fn unit_report() -> Command {
-    use leaseward_state::internal::{ReportUnits, UnitStatus};
+    use leaseward_state::unit::{ReportUnits, UnitStatus};
     let mut status = UnitStatus::default();
     (status.fault, status.is_stray, status.is_unguarded) = (Some("masked".into()), true, true);
     ReportUnits { machine: machine(), session: SessionId(1), statuses: [("a.service".into(), status)].into() }.into()
 }
 
 fn shared_host_commands() -> Vec<Command> {
-    use leaseward_state::internal::{
-        DiskIdentity, FoundMount, MountStatus, ReportMounts, ReportUnits, ServerCommand, UnitStatus, UnitTimeouts,
+    use leaseward_state::server::ServerCommand;
+    use leaseward_state::unit::{
+        DiskIdentity, FoundMount, MountStatus, ReportMounts, ReportUnits, UnitStatus, UnitTimeouts,
     };
     let (mut unit, mut disk, session) = (UnitStatus::default(), MountStatus::default(), SessionId(1));
     (unit.stray_dependents, unit.hazard) = (vec!["b.service".into()], Some("h".into()));
@@ -227,7 +229,8 @@ fn shared_host_commands() -> Vec<Command> {
 }
 
 fn console_commands() -> Vec<Command> {
-    use leaseward_state::internal::{SignInCommand, SignInStep, StopRun};
+    use leaseward_state::access::{SignInCommand, SignInStep};
+    use leaseward_state::timer::StopRun;
     let (link, browser) = (Digest([1; 32]), Digest([2; 32]));
     let steps = [
         SignInStep::Link(link),
@@ -342,14 +345,14 @@ pub(crate) fn all_requests() -> Vec<RpcRequest> {
         RpcRequest::DatabaseHealth,
         RpcRequest::Remaining(vec![SessionId(1)]),
         RpcRequest::Stats,
-        RpcRequest::Poll(leaseward_state::internal::ServicePoll(machine(), services::name()).into()),
+        RpcRequest::Poll(leaseward_state::service::ServicePoll(machine(), services::name()).into()),
         RpcRequest::Poll(TeardownPoll(machine(), "web".parse().expect("a name")).into()),
-        RpcRequest::Poll(leaseward_state::internal::StandbyPoll(machine()).into()),
-        RpcRequest::Poll(leaseward_state::internal::ReplicaPoll(machine(), Revision(3)).into()),
+        RpcRequest::Poll(leaseward_state::standby::StandbyPoll(machine()).into()),
+        RpcRequest::Poll(leaseward_state::service::ReplicaPoll(machine(), Revision(3)).into()),
         RpcRequest::Poll(KeysPoll { keys: KeyRange::prefix("a"), revision: 3 }.into()),
         RpcRequest::Poll(KeyChangesPoll { keys: KeyRange::one("a"), from: KeyCursor::after(3) }.into()),
         RpcRequest::Poll(
-            leaseward_state::internal::TimerStopsPoll(SessionId(1), [(timers::name(), super::TOKEN)].into()).into(),
+            leaseward_state::timer::TimerStopsPoll(SessionId(1), [(timers::name(), super::TOKEN)].into()).into(),
         ),
         RpcRequest::Poll(
             InputsPoll {
@@ -361,11 +364,11 @@ pub(crate) fn all_requests() -> Vec<RpcRequest> {
             }
             .into(),
         ),
-        RpcRequest::Poll(leaseward_state::internal::NodeHealthPoll.into()),
-        RpcRequest::Poll(leaseward_state::internal::UnitsPoll(machine()).into()),
-        RpcRequest::Poll(leaseward_state::internal::EarlierVersionPoll("app".parse().expect("a name"), 2).into()),
-        RpcRequest::Idle(leaseward_raft::net::internal::IdlePoll::View(machine(), Revision(0))),
-        RpcRequest::Idle(leaseward_raft::net::internal::IdlePoll::Certificate(STATUS, Revision(1))),
+        RpcRequest::Poll(leaseward_state::machine::NodeHealthPoll.into()),
+        RpcRequest::Poll(leaseward_state::unit::UnitsPoll(machine()).into()),
+        RpcRequest::Poll(leaseward_state::config::EarlierVersionPoll("app".parse().expect("a name"), 2).into()),
+        RpcRequest::Idle(leaseward_raft::net::IdlePoll::View(machine(), Revision(0))),
+        RpcRequest::Idle(leaseward_raft::net::IdlePoll::Certificate(STATUS, Revision(1))),
     ];
     [super::rpc_requests(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

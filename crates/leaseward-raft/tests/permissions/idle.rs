@@ -4,8 +4,8 @@ use std::assert_matches;
 use std::time::Duration;
 
 use leaseward_raft::limits::{AGENT_QUERY_POLL, IDLE_POLL_WAIT};
+use leaseward_raft::net::IdlePoll;
 use leaseward_raft::net::connector::Connector;
-use leaseward_raft::net::internal::IdlePoll;
 use leaseward_raft::net::wire::{AgentQueryKind, RpcRequest, RpcResponse};
 use leaseward_state::tls::TlsChange;
 use leaseward_state::{Code, MachineName};

@@ -4,10 +4,9 @@
 
 use std::assert_matches;
 
-use leaseward_state::access::{AccessToken, Credential, Role};
+use leaseward_state::access::{AccessToken, Credential, Role, SignInCommand, SignInSecret, SignInStep, signed_in};
 use leaseward_state::audit::Principal;
 use leaseward_state::config::Digest;
-use leaseward_state::internal::{SignInCommand, SignInSecret, SignInStep, signed_in};
 use leaseward_state::{Command, Refusal, Reply, UnixMillis};
 
 use crate::driver::{Driver, acquire, open};

@@ -5,8 +5,7 @@
 use std::assert_matches;
 
 use leaseward_state::command::{Assign, OpenMachine};
-use leaseward_state::internal::{HostConflict, MachineCommand, host_conflicts, unconfirmed_claim};
-use leaseward_state::machine::MachineProfile;
+use leaseward_state::machine::{HostConflict, MachineCommand, MachineProfile, host_conflicts, unconfirmed_claim};
 use leaseward_state::server::{Cause, FenceLevel, Placement, ServerSpec};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Command, MachineName, Refusal, Reply, SessionId, Term};

@@ -3,9 +3,9 @@
 
 use leaseward_state::access::{AccessToken, Credential, Role};
 use leaseward_state::audit::{AuditRecord, Principal};
+use leaseward_state::command::create_key_token;
 use leaseward_state::config::Digest;
-use leaseward_state::internal::create_key_token;
-use leaseward_state::internal::kv::*;
+use leaseward_state::kv::*;
 use leaseward_state::limits::EVENT_HISTORY_MAX;
 use leaseward_state::{ClusterMillis, Command, Entry, Refusal, Reply, Revision, State, Term, UnixMillis};
 

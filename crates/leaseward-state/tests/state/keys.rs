@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use leaseward_state::access::{AccessToken, Credential, Role};
 use leaseward_state::audit::Principal;
+use leaseward_state::command::create_token;
 use leaseward_state::config::Digest;
-use leaseward_state::internal::kv::*;
-use leaseward_state::internal::{KeyHistory, SetKeyHistory, Topic, create_token, history_limits};
+use leaseward_state::kv::*;
+use leaseward_state::policy::{KeyHistory, SetKeyHistory, history_limits};
+use leaseward_state::poll::Topic;
 use leaseward_state::{ClusterMillis, Command, Entry, Refusal, Reply, State, Term, UnixMillis};
 
 use crate::driver::{Driver, acquire};

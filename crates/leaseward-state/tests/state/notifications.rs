@@ -4,13 +4,15 @@
 
 use std::assert_matches;
 
+use leaseward_state::code::join_hook_output;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::Digest;
 use leaseward_state::config::rollout::{RolloutAction, RolloutStep};
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::join_hook_output;
-use leaseward_state::internal::notify::EventKind::{self, Failover, TimerFailed, VoterLost};
-use leaseward_state::internal::notify::{
+use leaseward_state::notify::EventKind::{
+    Failover, TimerFailed, VoterLost, {self},
+};
+use leaseward_state::notify::{
     Delivery, Notification, NotifyCommand, Observation, Receiver, ReceiverName, ReceiverSpec, TestResult,
 };
 use leaseward_state::{Command, Refusal, Reply, SetName, Term, UnixMillis};

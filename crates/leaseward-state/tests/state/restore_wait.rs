@@ -6,7 +6,7 @@ use std::assert_matches;
 use std::time::Duration;
 
 use leaseward_state::command::Condition;
-use leaseward_state::internal::LeaseCommand;
+use leaseward_state::lease::LeaseCommand;
 use leaseward_state::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX};
 use leaseward_state::{Command, Refusal, Reply, Term, UnixMillis};
 

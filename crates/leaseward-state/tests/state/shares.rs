@@ -6,13 +6,13 @@ use std::assert_matches;
 
 use leaseward_state::access::{AccessToken, Credential};
 use leaseward_state::audit::Principal;
-use leaseward_state::command::OpenMachine;
+use leaseward_state::command::{OpenMachine, create_token};
 use leaseward_state::config::Digest;
-use leaseward_state::internal::kv::KvCommand;
-use leaseward_state::internal::{Pool, create_token};
+use leaseward_state::kv::KvCommand;
 use leaseward_state::lease::LeaseState;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
+use leaseward_state::shares::Pool;
 use leaseward_state::{Command, Entry, Refusal, Reply, SessionId, State, Term, UnixMillis};
 
 use crate::driver::{Driver, acquire, open};

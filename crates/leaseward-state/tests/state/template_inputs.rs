@@ -6,15 +6,13 @@ use std::assert_matches;
 
 use leaseward_state::access::{AccessToken, Credential};
 use leaseward_state::audit::Principal;
-use leaseward_state::command::{Assign, OpenMachine, PublishSet};
-use leaseward_state::config::Digest;
+use leaseward_state::command::{Assign, OpenMachine, PublishSet, create_token};
 use leaseward_state::config::rollout::RolloutAction;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::kv::{KvCommand, Op, Put};
-use leaseward_state::internal::{
-    InputReads, InputsPoll, Poll, Respond, SetExtension, TemplateInputs, Topic, create_token,
-};
+use leaseward_state::config::{Digest, InputReads, InputsPoll, SetExtension, TemplateInputs};
+use leaseward_state::kv::{KvCommand, Op, Put};
 use leaseward_state::machine::MachineProfile;
+use leaseward_state::poll::{Poll, Respond, Topic};
 use leaseward_state::server::{Cause, FenceLevel, ServerSpec};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Command, Entry, Refusal, Reply, State, Term, UnixMillis};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::feature::FEATURE_LEVEL;
-use leaseward_state::internal::LeaseCommand;
+use leaseward_state::lease::LeaseCommand;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{
     Applied, ClusterMillis, Command, Entry, Event, FencingToken, LeaseName, Reply, Request, RequestKey, ServerName,

@@ -7,7 +7,7 @@ use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::command::{Acquire, Assign, Condition, OpenMachine, PublishSet, ServerReport};
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::{Digest, SyncState};
-use leaseward_state::internal::LeaseCommand;
+use leaseward_state::lease::LeaseCommand;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::policy::{Pause, Policy};
 use leaseward_state::server::{

@@ -1,7 +1,9 @@
 //! Tests ACLs in a source and on a member, with both layouts.
 
 use std::assert_matches;
-use std::fs::{self, File, Permissions};
+use std::fs::{
+    File, Permissions, {self},
+};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::PathBuf;
 
@@ -82,7 +84,7 @@ fn source_mask_does_not_become_the_groups_permissions() {
     host.set("src/d", ACCESS, DIRECTORY);
     host.publish(&[]);
     assert_eq!(["app/a", "app/d"].map(|path| host.path(path).metadata().unwrap().mode() & 0o777), [0o600, 0o700]);
-    assert_eq!(crate::internal::paths_with_acl(&scan(&host.path("src")).unwrap()), ["a", "d"]);
+    assert_eq!(crate::paths_with_acl(&scan(&host.path("src")).unwrap()), ["a", "d"]);
 }
 
 #[test]

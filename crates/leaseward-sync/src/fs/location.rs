@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 
 /// Where an open set's path resolves. A parent directory may have been replaced, mounted over or unmounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,10 +12,10 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use leaseward_os::internal::{TaskSet, spawn_blocking};
+use leaseward_os::{TaskSet, spawn_blocking};
+use leaseward_state::code::CodedError;
 use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Chunk, Digest, Manifest};
-use leaseward_state::internal::CodedError;
 use leaseward_state::name::SetName;
 use tokio::runtime::Handle;
 use tokio::sync::RwLock;

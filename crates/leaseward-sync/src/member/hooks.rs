@@ -20,10 +20,11 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-use leaseward_os::internal::{Account, Tail, clean_command, exits_within, kill_group, one_line};
+use leaseward_os::{Account, Tail, clean_command, exits_within, kill_group, one_line};
+use leaseward_state::code::{join_hook_output, split_hook_output};
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::SetHook;
-use leaseward_state::internal::{join_hook_output, program_name, split_hook_output};
+use leaseward_state::text::program_name;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use rustix::process::Pid;

@@ -16,10 +16,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
-use leaseward_state::config::Digest;
+use leaseward_os::TaskSet;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::{InputReads, InputsView, TemplateInputs};
+use leaseward_state::config::{Digest, InputReads, InputsView, TemplateInputs};
 use leaseward_state::name::SetName;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};

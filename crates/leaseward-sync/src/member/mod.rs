@@ -36,7 +36,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use leaseward_os::internal::{TaskSet, spawn_blocking};
+use leaseward_os::{TaskSet, spawn_blocking};
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::SetSpec;
@@ -47,7 +47,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::cache::MemoryBudget;
-use self::inputs::{InputSource, Inputs, NoInputs};
+pub use self::inputs::{InputSource, InputsError, Polling};
+use self::inputs::{Inputs, NoInputs};
 use self::servers::{NoServers, Servers};
 use self::task::{ReloadMarker, SetTask, TaskState};
 use crate::format::secret::Keys;
@@ -58,34 +59,21 @@ use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOL
 use crate::member::template::{Facts, Filler};
 use crate::origin::Origin;
 
-/// Unstable items for other Leaseward crates.
-#[doc(hidden)]
-pub mod internal {
-    use std::sync::Arc;
-
-    use leaseward_os::internal::spawn;
-    use tokio::sync::{mpsc, oneshot, watch};
-
-    pub use super::inputs::{InputSource, InputsError, Polling};
-    use super::{Gate, Member, MemberConfig, MemoryBudget, NoServers, Report, Servers, Source, Wanted, run};
-
-    /// As [`Member::spawn_with_servers`], for a member whose templates can read the cluster.
-    pub fn spawn_with_inputs(
-        config: MemberConfig,
-        wanted: watch::Receiver<Wanted>,
-        source: Arc<dyn Source>,
-        gate: Arc<dyn Gate>,
-        servers: Option<Arc<dyn Servers>>,
-        inputs: Arc<dyn InputSource>,
-        reports: mpsc::Sender<Report>,
-    ) -> Member {
-        let (stop, stopped) = oneshot::channel();
-        let memory_budget = Arc::new(MemoryBudget::default());
-        let servers = servers.unwrap_or_else(|| Arc::new(NoServers));
-        let running =
-            run(config, wanted, (source, inputs), (gate, servers), reports, stopped, Arc::clone(&memory_budget));
-        Member { stop, task: spawn(running), memory_budget }
-    }
+/// As [`Member::spawn_with_servers`], for a member whose templates can read the cluster.
+pub fn spawn_with_inputs(
+    config: MemberConfig,
+    wanted: watch::Receiver<Wanted>,
+    source: Arc<dyn Source>,
+    gate: Arc<dyn Gate>,
+    servers: Option<Arc<dyn Servers>>,
+    inputs: Arc<dyn InputSource>,
+    reports: mpsc::Sender<Report>,
+) -> Member {
+    let (stop, stopped) = oneshot::channel();
+    let memory_budget = Arc::new(MemoryBudget::default());
+    let servers = servers.unwrap_or_else(|| Arc::new(NoServers));
+    let running = run(config, wanted, (source, inputs), (gate, servers), reports, stopped, Arc::clone(&memory_budget));
+    Member { stop, task: leaseward_os::spawn(running), memory_budget }
 }
 
 /// The subdirectory of the state directory that holds each set's state.
@@ -410,7 +398,7 @@ impl Member {
         servers: Arc<dyn Servers>,
         reports: mpsc::Sender<Report>,
     ) -> Self {
-        internal::spawn_with_inputs(config, wanted, source, gate, Some(servers), Arc::new(NoInputs), reports)
+        spawn_with_inputs(config, wanted, source, gate, Some(servers), Arc::new(NoInputs), reports)
     }
 
     /// Returns the bytes of fetched blobs that all sets hold in memory until they are installed.

@@ -10,17 +10,17 @@ use std::sync::{Arc, PoisonError};
 
 use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::config::{Digest, ManifestNode, SetStep};
-use leaseward_state::internal::InputReads;
+use leaseward_state::config::{Digest, InputReads, ManifestNode, SetStep};
 use leaseward_state::name::SetName;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::fetch::{Failure, Fetch, blocking, fetch_now};
 use super::inputs::Inputs;
+use super::open_set::OpenSet;
 use super::running::Running;
 use super::servers::Servers;
-use super::{Blob, Source, WantedVersion, open_set::OpenSet};
+use super::{Blob, Source, WantedVersion};
 use crate::EncodedManifest;
 use crate::error::{Error, Result};
 use crate::format::frame;

@@ -24,12 +24,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::Backoff;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::{DrainRule, SetHook, SetSpec};
 use leaseward_state::config::{Digest, SyncState};
-use leaseward_state::internal::public_reason;
 use leaseward_state::name::SetName;
+use leaseward_state::text::public_reason;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 

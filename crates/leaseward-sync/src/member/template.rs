@@ -20,7 +20,7 @@ pub(crate) mod vars;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward_state::internal::InputReads;
+use leaseward_state::config::InputReads;
 use minijinja::{Environment, ErrorKind};
 
 pub use preview::{Preview, PreviewFile};

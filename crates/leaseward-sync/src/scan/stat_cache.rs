@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::{Durability, Replacement};
 use leaseward_state::config::ManifestNode;
 use rustix::fs::Stat;
 

@@ -5,11 +5,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::{DriftRule, Layout};
-use leaseward_state::internal::{InputReads, InputsView, KeysFault, MachineInput, PlacedInput, TemplateInputs};
+use leaseward_state::config::{
+    InputReads, InputsView, KeysFault, MachineInput, PlacedInput, SyncState, TemplateInputs,
+};
 use leaseward_state::{Revision, SetName};
-use leaseward_sync::member::internal::{InputSource, InputsError, Polling, spawn_with_inputs};
+use leaseward_sync::member::{InputSource, InputsError, Polling, spawn_with_inputs};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use leaseward_state::internal::notify::{Delivery, EventKind, Notification};
+use leaseward_state::notify::{Delivery, EventKind, Notification};
 
 use super::Checker;
 use crate::clocks::At;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward::ServerName;
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::notify::Problem;
 
 use super::Checker;
 use crate::clocks::{At, MS};

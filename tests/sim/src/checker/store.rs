@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use leaseward::{FencingToken, ServerName};
 use leaseward_raft::runtime::clock::ClockKind;
-use leaseward_state::internal::Position;
+use leaseward_state::service::Position;
 
 use super::{Checker, Inner, Shim};
 use crate::clocks::At;

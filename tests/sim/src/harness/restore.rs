@@ -12,7 +12,7 @@ use leaseward_core::voter::backup::restore;
 use leaseward_raft::net::wire::RpcRequest;
 use leaseward_raft::runtime::simulation::SimDisk;
 use leaseward_raft::storage::store::MemoryStore;
-use leaseward_state::internal::LeaseCommand;
+use leaseward_state::lease::LeaseCommand;
 
 use super::{Harness, OperatorRequest};
 use crate::checker::Checker;

@@ -1,9 +1,9 @@
 //! Runs the replicated store in the harness, and requires it to settle once the faults have ended.
 
 use leaseward::ServerName;
-use leaseward_failover::internal::{InstanceRollout, InstanceSet};
-use leaseward_state::internal::ReplicaAction;
+use leaseward_failover::{InstanceRollout, InstanceSet};
 use leaseward_state::server::{Placement, Wanted};
+use leaseward_state::service::ReplicaAction;
 use leaseward_state::{Command, Revision, State};
 
 use super::{Harness, OperatorRequest};

@@ -4,7 +4,7 @@
 use std::task::Waker;
 use std::time::Duration;
 
-use leaseward_os::internal::SendState;
+use leaseward_os::SendState;
 
 use crate::clocks::At;
 

@@ -7,9 +7,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use leaseward_os::internal::SendState;
+use leaseward_os::SendState;
 use leaseward_raft::BoxedFuture;
-use leaseward_raft::net::internal::Socket;
+use leaseward_raft::net::Socket;
 use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::runtime::simulation::Accept;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 
 use super::disks::{behind, lights_out, members_die, old_disk, slow_disks};
 use super::divergence::{forked_log, voters_only, wrong_state};

@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use leaseward_raft::runtime::clock::ClockKind;
-use leaseward_state::internal::SafetyRule::{
+use leaseward_state::rules::SafetyRule::{
     GroupStart, GroupStop, GroupWith, RestoreLeases, RestoreServers, RestoreTokens, Resume, ServiceDeactivate,
     ServiceFence, TimerChange, TimerFence, TimerRetry, TimerRetryLimit, TokenRevoked, TokenRoles, TokenSessions,
 };
-use leaseward_state::internal::{StopRun, TimerExtension};
 use leaseward_state::server::Wanted;
-use leaseward_state::timer::{Schedule, TimerCommand};
+use leaseward_state::timer::{Schedule, StopRun, TimerCommand, TimerExtension};
 use leaseward_state::{Command, TimerName};
 
 use super::{Scenario, contenders, full_cluster, machines};

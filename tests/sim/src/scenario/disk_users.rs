@@ -1,7 +1,7 @@
 //! Scenarios in which something other than a server's own last instance uses its disk.
 
 use leaseward_state::Command;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::server::{Mount, ServerSpec, Wanted};
 
 use super::Scenario;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use leaseward::MachineName;
 use leaseward_state::Command;
 use leaseward_state::command::OpenMachine;
-use leaseward_state::internal::{MachineCommand, SafetyRule};
-use leaseward_state::machine::MachineProfile;
+use leaseward_state::machine::{MachineCommand, MachineProfile};
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::session::Incarnation;
 
 use super::aimed::transfer_leadership;

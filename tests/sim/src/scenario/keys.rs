@@ -1,10 +1,10 @@
 //! Scenarios for the key-value store.
 
-use leaseward_raft::postgres::internal::DatabaseModel;
-use leaseward_state::internal::SafetyRule::{
+use leaseward_raft::postgres::DatabaseModel;
+use leaseward_state::kv::{KvCommand, KvStore};
+use leaseward_state::rules::SafetyRule::{
     KeyCompacted, KeyCompare, KeyLeaseEnd, KeyOutage, KeyRestoreLeases, KeyRestoreRevision,
 };
-use leaseward_state::internal::kv::{KvCommand, KvStore};
 
 use super::{Scenario, chaos, contenders};
 use crate::clocks::{At, MS, SECOND};

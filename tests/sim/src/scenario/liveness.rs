@@ -6,8 +6,9 @@ use leaseward::ServerName;
 use leaseward_http::internal::ServerFile;
 use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
-use leaseward_state::internal::{SafetyRule, ServerExtension, StandbyCheck};
-use leaseward_state::server::{Hook, HookStep, Mount, ServerSpec};
+use leaseward_state::rules::SafetyRule;
+use leaseward_state::server::{Hook, HookStep, Mount, ServerExtension, ServerSpec};
+use leaseward_state::standby::StandbyCheck;
 
 use super::{Scenario, Setup, machines};
 use crate::chaos::Chaos;

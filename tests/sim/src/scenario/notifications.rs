@@ -1,8 +1,8 @@
 //! Scenarios for notifications, on both backends.
 
-use leaseward_raft::postgres::internal::DatabaseModel;
-use leaseward_state::internal::SafetyRule;
-use leaseward_state::internal::notify::{EventKind, NotifyCommand, Receiver, ReceiverSpec, quorum_losses};
+use leaseward_raft::postgres::DatabaseModel;
+use leaseward_state::notify::{EventKind, NotifyCommand, Receiver, ReceiverSpec, quorum_losses};
+use leaseward_state::rules::SafetyRule;
 
 use super::{Scenario, machines};
 use crate::chaos::Chaos;

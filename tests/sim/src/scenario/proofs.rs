@@ -3,10 +3,12 @@
 //! The specs are written as a user writes them, and some come from the failover guide. The model keeps whatever a server
 //! has attached until an agent releases it or its host loses power, whatever the product concludes from the spec.
 
-use leaseward_state::internal::SafetyRule::{ConnectedAgent, ProofOnly, Reset, ResetHandOver, ResetQuorum};
+use leaseward_state::rules::SafetyRule::{ConnectedAgent, ProofOnly, Reset, ResetHandOver, ResetQuorum};
 use leaseward_state::{Command, SessionId};
 
-use super::liveness::{self, Definition, MEMBER, define, on, pick, runs_on, site, until_status_has};
+use super::liveness::{
+    Definition, MEMBER, define, on, pick, runs_on, site, until_status_has, {self},
+};
 use super::{Scenario, Setup};
 use crate::clocks::{At, SECOND};
 use crate::harness::{Harness, OperatorRequest};

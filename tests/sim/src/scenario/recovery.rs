@@ -1,14 +1,13 @@
 //! Scenarios for scheduled backups, for voters that return after a recovery, for two recoveries, and for a rehearsed restore.
 
-use leaseward_state::internal::SafetyRule::{AskPeers, BackupDurable, RehearsalApart, StandDown};
+use leaseward_state::rules::SafetyRule::{AskPeers, BackupDurable, RehearsalApart, StandDown};
 
 use super::{Scenario, machines};
 use crate::chaos::Chaos;
 use crate::clocks::{MS, SECOND};
 use crate::harness::{Harness, Setup};
 use crate::mutant::Mutant::Capability;
-use crate::workload::Workload;
-use crate::workload::backups;
+use crate::workload::{Workload, backups};
 
 pub(super) const BACKUPS: Scenario = Scenario {
     name: "backups",

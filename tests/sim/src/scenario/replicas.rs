@@ -1,14 +1,14 @@
 //! Scripts for rounds, planned moves, rolling updates and displacement. Each stages the violations of its mutants.
 
 use leaseward_state::Command;
-use leaseward_state::internal::Replication;
-use leaseward_state::internal::SafetyRule::{
+use leaseward_state::machine::Cordon;
+use leaseward_state::rules::SafetyRule::{
     AntiAffinity, CompanionStart, CompanionStop, Descendant, ExcuseBound, FollowRepair, LagLimit, MountStrays,
     MoveCatchUp, PositionFloor, PromoteHighest, RestartVoids, RolloutWaits, RoundAfterFence, RoundAwaits, ServiceFence,
     StandbyFit, UnitStrays,
 };
-use leaseward_state::machine::Cordon;
 use leaseward_state::server::Wanted;
+use leaseward_state::service::Replication;
 
 use super::{Scenario, machines};
 use crate::checker::ADDRESS;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use leaseward::ServerName;
 use leaseward_state::Command;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::server::ServerSpec;
 
 use super::fencing::{runner, wait_for_failover};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_state::Command;
 use leaseward_state::command::OpenMachine;
-use leaseward_state::internal::SafetyRule;
 use leaseward_state::machine::MachineProfile;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::session::Incarnation;
 use leaseward_test_support::tolerated::{SLOW_LINK_KILOBITS, SLOW_LINK_QUEUE, TTL_LONG};
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use leaseward::LeaseName;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
-use leaseward_raft::postgres::internal::DatabaseModel;
+use leaseward_raft::postgres::DatabaseModel;
 use leaseward_state::Command;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use leaseward_test_support::tolerated::{
     Action, BURST, Fault, Kind, LOSS_PERCENT, PACKET_BYTES_MAX, TTL_LONG, TTL_MIN, beyond_bounds, schedule,
 };

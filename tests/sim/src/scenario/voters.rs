@@ -1,7 +1,7 @@
 //! Scenarios for voter changes. Failed nodes stay down, because restarting them would hide that the others depend on
 //! them.
 
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 
 use super::aimed::leader;
 use super::{Scenario, contenders};

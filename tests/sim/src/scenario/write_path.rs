@@ -1,7 +1,7 @@
 //! Scenarios for a leader that replicates an entry while it syncs it, and that defers the commit index.
 
 use leaseward_state::Command;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 
 use super::aimed::{leader, transfer_leadership};
 use super::divergence::{has_session, voters_only};

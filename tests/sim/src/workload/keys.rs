@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use leaseward_raft::Replica;
 use leaseward_raft::net::wire::{Renewal, Renewed};
-use leaseward_state::internal::kv::{
+use leaseward_state::kv::{
     Compare, Delete, KeyRange, KeyValue, KvCommand, KvError, Op, OpResult, Put, Range, Relation, Target, Txn,
     TxnOutcome, number_of,
 };

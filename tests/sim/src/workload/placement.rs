@@ -9,10 +9,11 @@ use std::time::Duration;
 use leaseward::client::Client;
 use leaseward::{MachineName, ServerName};
 use leaseward_raft::net::wire::{MachineView, RpcRequest, RpcResponse};
-use leaseward_state::internal::{
-    CheckKind, Doc, NamedPoll, ReportStandby, Respond, ServerExtension, StandbyCheck, StandbyPoll,
-};
-use leaseward_state::server::{Mount, ServerKind, ServerSpec};
+use leaseward_state::doc::Doc;
+use leaseward_state::named_polls::NamedPoll;
+use leaseward_state::poll::Respond;
+use leaseward_state::server::{Mount, ServerExtension, ServerKind, ServerSpec};
+use leaseward_state::standby::{CheckKind, ReportStandby, StandbyCheck, StandbyPoll};
 use leaseward_state::{Command, Revision, SessionId};
 use tokio::sync::watch;
 

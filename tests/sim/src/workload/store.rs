@@ -6,12 +6,13 @@ use leaseward::{FencingToken, MachineName, ServerName};
 use leaseward_core::internal::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 use leaseward_machine::ExecFailure;
 use leaseward_state::Command;
-use leaseward_state::internal::{Position, ReplicaHook, ServerExtension, ServiceExtension};
-use leaseward_state::server::ServerSpec;
-use leaseward_state::service::{ServiceAction, ServiceCheck};
+use leaseward_state::server::{ServerExtension, ServerSpec};
+use leaseward_state::service::{Position, ReplicaHook, ServiceAction, ServiceCheck, ServiceExtension};
 use tokio::time::timeout;
 
-use super::services::{self, Instances, SERVICE};
+use super::services::{
+    Instances, SERVICE, {self},
+};
 use super::{name, pause};
 use crate::checker::{ADDRESS, STORE};
 

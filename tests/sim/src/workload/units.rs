@@ -6,7 +6,7 @@ use std::time::Duration;
 use leaseward::MachineName;
 use leaseward::client::Client;
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::internal::{
+use leaseward_state::unit::{
     DiskIdentity, FoundMount, MountOrder, MountStatus, MountStatuses, ReportMounts, ReportUnits, UnitOrders,
     UnitStatus, UnitStatuses, UnitsPoll,
 };

@@ -1,6 +1,6 @@
 //! Loads the daemon's TLS credentials.
 
-use leaseward_raft::internal::AWAITS_INIT;
+use leaseward_raft::AWAITS_INIT;
 use leaseward_raft::replica::restore::check_finished;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;

@@ -5,7 +5,7 @@
 
 use std::net::TcpListener;
 
-use leaseward_raft::internal::check_no_cluster;
+use leaseward_raft::check_no_cluster;
 use leaseward_state::Code;
 
 use crate::output::diagnostic::Diagnostic;

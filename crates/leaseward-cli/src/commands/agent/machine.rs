@@ -7,7 +7,7 @@ use leaseward::client::balance::Balancer;
 use leaseward::client::{Client, enrolment};
 use leaseward::internal::{AddressBook, OwnNode};
 use leaseward_machine::Adopted;
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::Tls;

@@ -6,7 +6,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 use std::{env, io};
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use tracing::warn;
 
 /// A busy systemd delays the sender by at most this.

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_http::internal::{serve_unopened, serve_unopened_local};
-use leaseward_os::internal::{SocketPath, TaskSet, spawn_blocking};
-use leaseward_raft::internal::refuse_peers;
+use leaseward_os::{SocketPath, TaskSet, spawn_blocking};
 use leaseward_raft::net::transport::Transport;
+use leaseward_raft::refuse_peers;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 use tokio::net::{TcpListener, UnixListener};

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward::agent::AgentHandle;
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::internal::OwnNode;
-use leaseward_os::internal::{Backoff, TaskSet};
+use leaseward_os::{Backoff, TaskSet};
 use leaseward_raft::Replica;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::Tls;

@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use leaseward_machine::doctor::attack::{
-    self, Arena, Attack, Cell, Fault, MATRIX, PACKETS, SUSPENDED, Trial, Verdict, suspend,
+    Arena, Attack, Cell, Fault, MATRIX, PACKETS, SUSPENDED, Trial, Verdict, suspend, {self},
 };
 use leaseward_machine::doctor::checkup;
 use leaseward_machine::internal::attack_units;
 use leaseward_machine::limits::ATTACK_SERVERS_MAX;
 use leaseward_machine::os::watchdog;
-use leaseward_os::internal::{spawn, spawn_blocking};
+use leaseward_os::{spawn, spawn_blocking};
 use leaseward_state::Code;
-use leaseward_state::internal::UNIT_GRACE_MS;
 use leaseward_state::server::FenceLevel;
 use leaseward_state::text::counted;
+use leaseward_state::unit::UNIT_GRACE_MS;
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -31,7 +31,9 @@ use super::broken;
 use super::progress::Progress;
 use crate::args::DoctorArguments;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, column, field, note};
+use crate::output::printer::{
+    Output, column, field, note, {self},
+};
 use crate::unfinished::random_suffix;
 
 /// The exit code that shells report for SIGINT.

@@ -6,8 +6,8 @@ use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_machine::doctor::program;
 use leaseward_machine::hook::fence::{FenceTarget, fence_check, run_fence_check};
 use leaseward_state::ServerName;
-use leaseward_state::internal::HIDDEN;
 use leaseward_state::server::Hook;
+use leaseward_state::text::HIDDEN;
 
 use super::run_with_timeout;
 

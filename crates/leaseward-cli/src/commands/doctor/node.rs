@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use leaseward_machine::doctor::checkup::{self, Finding, State};
+use leaseward_machine::doctor::checkup::{
+    Finding, State, {self},
+};
 use leaseward_machine::doctor::{directory, host};
 use leaseward_state::server::FenceLevel;
 
@@ -38,7 +40,7 @@ pub(super) fn disk_size(data: &std::path::Path, key_bytes: Option<u64>) -> Optio
 
 fn compare_disk(available: u64, key_bytes: Option<u64>) -> Finding {
     /// The default quota and history.
-    const DEFAULT_KEY_BYTES: u64 = leaseward_state::internal::kv::QUOTA_BYTES + (32 << 20);
+    const DEFAULT_KEY_BYTES: u64 = leaseward_state::kv::QUOTA_BYTES + (32 << 20);
     /// The log's reserve, its preallocated segments and the rest of the state.
     const FIXED_BYTES: u64 = 256 << 20;
 

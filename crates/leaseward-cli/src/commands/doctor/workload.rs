@@ -12,8 +12,8 @@ use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_machine::doctor::{directory, host, program, server};
 use leaseward_machine::internal::check_unit;
 use leaseward_state::Code;
-use leaseward_state::internal::{HIDDEN, InheritedTimeouts};
-use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
+use leaseward_state::server::{FenceLevel, HookStep, InheritedTimeouts, ServerSpec};
+use leaseward_state::text::HIDDEN;
 use leaseward_sync::Owners;
 use rustix::thread::CapabilitySet;
 

@@ -1,10 +1,14 @@
 //! Reads the input of an import, and finds the files of keepalived's `include` lines.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
+use std::fs::{
+    File, {self},
+};
+use std::io::{
+    ErrorKind, Read, {self},
+};
 use std::path::{Path, PathBuf};
 
-use leaseward_import::internal::{INPUT_BYTES_MAX, Includes, Machine, Source, machine_name};
+use leaseward_import::{INPUT_BYTES_MAX, Includes, Machine, Source, machine_name};
 use leaseward_state::Code;
 
 use crate::output::diagnostic::Diagnostic;

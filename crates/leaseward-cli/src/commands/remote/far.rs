@@ -10,7 +10,7 @@ use std::time::Duration;
 use leaseward::agent::Agent;
 use leaseward::remote::MANAGER_LABEL;
 use leaseward::remote::far::Far;
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_state::Code;
 use tokio::fs::File;
 use tokio_util::sync::CancellationToken;

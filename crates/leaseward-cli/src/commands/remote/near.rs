@@ -4,9 +4,13 @@ use std::time::Duration;
 
 use leaseward::MachineName;
 use leaseward::client::Client;
-use leaseward::client::enrolment::{self, Applicant};
-use leaseward::remote::control::{self, ControlConfig};
-use leaseward_os::internal::TaskSet;
+use leaseward::client::enrolment::{
+    Applicant, {self},
+};
+use leaseward::remote::control::{
+    ControlConfig, {self},
+};
+use leaseward_os::TaskSet;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::Tls;

@@ -5,14 +5,12 @@
 use std::env;
 use std::time::Duration;
 
-use leaseward_raft::internal::inherit_exemption;
-use leaseward_raft::postgres::internal::{certificate_expiry, complete_url, inherited_options, survey};
-use leaseward_raft::postgres::{Reign, Tables};
+use leaseward_raft::postgres::{Reign, Tables, certificate_expiry, complete_url, inherited_options, survey};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::Secret;
-use leaseward_raft::{Backend, Database};
+use leaseward_raft::{Backend, Database, inherit_exemption};
 use leaseward_state::Code;
 
 use super::settings_file::{SettingsFile, absolute};

@@ -7,14 +7,13 @@ use std::path::Path;
 
 use leaseward::internal::{finish_init, retire_certificate};
 use leaseward::voter::security::{Administrator, numbered};
-use leaseward_os::internal::spawn_blocking;
-use leaseward_raft::internal::AWAITS_INIT;
+use leaseward_os::spawn_blocking;
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{Signer, Tls};
-use leaseward_raft::{Database, Replica, Start, StartOptions};
+use leaseward_raft::{AWAITS_INIT, Database, Replica, Start, StartOptions};
 use leaseward_state::limits::CERTIFICATE_LIFETIME_MS;
 use leaseward_state::text::counted;
 use leaseward_state::tls::Trust;

@@ -5,11 +5,11 @@
 //! - The settings name the cluster before that, so the emptied node cannot create one of its own.
 
 use leaseward::internal::{Admission, pin_conflict, read_id, try_certificate};
-use leaseward_raft::internal::{AWAITS_INIT, OldNode, Peers, successor_in};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::Tls;
+use leaseward_raft::{AWAITS_INIT, OldNode, Peers, successor_in};
 use leaseward_state::Code;
 
 use super::settings_file::SettingsFile;

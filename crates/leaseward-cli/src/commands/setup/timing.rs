@@ -7,7 +7,8 @@ use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::tls::{Tls, TlsFiles};
 use leaseward_raft::{Backend, Timing};
-use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond as _};
+use leaseward_state::machine::{NodeHealth, NodeHealthPoll};
+use leaseward_state::poll::Respond as _;
 
 use super::settings_file::SettingsFile;
 use crate::output::diagnostic::Diagnostic;

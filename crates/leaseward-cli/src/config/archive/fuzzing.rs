@@ -3,7 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
 
-use leaseward_sync::internal::Acl;
+use leaseward_sync::Acl;
 use leaseward_sync::patterns::Patterns;
 
 use super::{attributes, find_misparsed_entry, for_each_header, is_pipe_or_device, unpacked_path, validate};

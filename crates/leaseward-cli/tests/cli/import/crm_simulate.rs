@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_failover::internal::InstancePlanner;
+use leaseward_failover::InstancePlanner;
 use leaseward_failover::plan::{LeaderObservations, plan};
 use leaseward_http::internal::{Kind, Spec};
-use leaseward_import::internal::{Finding, Import, Source, import_pacemaker};
+use leaseward_import::{Finding, Import, Source, import_pacemaker};
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::MachineProfile;

@@ -1,9 +1,11 @@
 //! Tests the translation of keepalived files.
 
-use std::io::{self, Write as _};
+use std::io::{
+    Write as _, {self},
+};
 use std::process::{Command, Stdio};
 
-use leaseward_import::internal::{Import, ImportError, Includes, Machine, Source, import_keepalived};
+use leaseward_import::{Import, ImportError, Includes, Machine, Source, import_keepalived};
 use serde_json::{Value, json};
 
 use super::{Imported, folder, run};

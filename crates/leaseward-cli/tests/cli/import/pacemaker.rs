@@ -1,6 +1,6 @@
 //! Tests the translation of CIBs.
 
-use leaseward_import::internal::{Import, ImportError, Source, import_pacemaker};
+use leaseward_import::{Import, ImportError, Source, import_pacemaker};
 use serde_json::{Value, json};
 
 use super::Imported;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use leaseward_os::internal::SocketPath;
+use leaseward_os::SocketPath;
 use leaseward_test_support::ports::free_address;
 use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
 use leaseward_test_support::wait::{TIMEOUT, block_until};

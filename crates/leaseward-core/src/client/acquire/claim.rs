@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use leaseward_os::internal::spawn_on;
+use leaseward_os::spawn_on;
 use leaseward_state::command::Acquire;
 use leaseward_state::{Command, FencingToken, LeaseName, Reply, RequestKey, SessionId};
 use tokio::runtime::Handle;

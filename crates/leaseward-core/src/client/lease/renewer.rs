@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use leaseward_os::internal::{TaskSet, spawn_on};
+use leaseward_os::{TaskSet, spawn_on};
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use tokio::time::{Instant, sleep_until};

@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_raft::BoxedFuture;
-use leaseward_raft::internal::{Listed, probe_listed};
+use leaseward_raft::{BoxedFuture, Listed, probe_listed};
 use leaseward_state::{Code, Generation};
 use tracing::warn;
 

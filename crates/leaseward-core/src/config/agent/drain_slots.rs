@@ -12,7 +12,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use leaseward_os::internal::{TaskSet, spawn};
+use leaseward_os::{TaskSet, spawn};
 use leaseward_state::{LeaseName, MachineName, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::member::{Gate, Leaving, Turn, Turning};

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use leaseward_machine::Supervisor;
 use leaseward_machine::supervisor::Phase;
 use leaseward_state::SetName;
+use leaseward_state::config::InputReads;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::internal::InputReads;
-use leaseward_sync::member::Turning;
-use leaseward_sync::member::internal::{InputSource, Polling};
+use leaseward_sync::member::{InputSource, Polling, Turning};
 
 use super::drain_slots::DrainSlots;
 use crate::config::inputs::ClusterInputs;

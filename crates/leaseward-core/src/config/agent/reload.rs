@@ -6,7 +6,7 @@
 
 use leaseward_machine::supervisor::Phase;
 use leaseward_machine::{Error, Exec, ExecOutput, Supervisor};
-use leaseward_state::internal::join_hook_output;
+use leaseward_state::code::join_hook_output;
 use leaseward_state::server::{Exit, Reload};
 use leaseward_state::{FencingToken, MachineName, ServerName};
 use leaseward_sync::limits::OUTPUT_BYTES_MAX;

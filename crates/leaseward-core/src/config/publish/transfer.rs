@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::Code;
 use leaseward_state::config::Digest;

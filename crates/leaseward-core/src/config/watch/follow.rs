@@ -11,11 +11,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::Backoff;
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse, SetView, VersionOrder};
-use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
-use leaseward_state::internal::{EarlierVersionPoll, Respond};
+use leaseward_state::config::{Chunk, Digest, EarlierVersionPoll, Manifest, ManifestNode};
+use leaseward_state::poll::Respond;
 use leaseward_state::{Code, Revision, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::{frame, manifest};

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use leaseward_os::internal::{Backoff, spawn};
+use leaseward_os::{Backoff, spawn};
 use leaseward_raft_proto::net::wire::SetView;
 use leaseward_state::Revision;
 use leaseward_state::config::Digest;

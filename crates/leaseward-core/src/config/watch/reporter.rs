@@ -4,7 +4,7 @@
 //! - The monitor ends up showing the latest report, however long an outage lasts.
 //! - A session that ends is replaced. A closed watch disappears from the monitor.
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_state::config::program::ProgramReport;
 use leaseward_state::{Code, Command, Refusal, Reply, SessionId};
 use tokio::sync::watch;

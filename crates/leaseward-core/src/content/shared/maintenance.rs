@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::Backoff;
 use leaseward_raft::postgres::Reign;
 use leaseward_state::config::Digest;
 use leaseward_sync::DigestSet;

@@ -4,8 +4,8 @@
 
 use jiff::Timestamp;
 use leaseward_state::UnixMillis;
-use leaseward_state::internal::notify::{Delivery, EventKind, Format, Notification};
-use leaseward_state::internal::public_reason;
+use leaseward_state::notify::{Delivery, EventKind, Format, Notification};
+use leaseward_state::text::public_reason;
 use serde_json::{Value, json};
 
 use crate::limits::ALERT_ACTIVE_MS;
@@ -175,7 +175,7 @@ fn one_line(text: &str) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use leaseward_state::internal::notify::Notification;
+    use leaseward_state::notify::Notification;
 
     use super::*;
 

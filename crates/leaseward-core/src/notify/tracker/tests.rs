@@ -1,12 +1,14 @@
 //! Runs the tracker against a real state, with one receiver of the default events.
 
 use leaseward_state::feature::NOTIFICATIONS;
-use leaseward_state::internal::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
+use leaseward_state::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
 use leaseward_state::server::ServerSpec;
 use leaseward_state::{ClusterMillis, Command, Entry, Reply, Term};
 
 use super::*;
-use crate::problems::kinds::{self, Kind};
+use crate::problems::kinds::{
+    Kind, {self},
+};
 
 const TERM: Term = Term(1);
 
@@ -147,7 +149,7 @@ fn stopping_a_server_closes_its_outage_without_calling_it_resolved() {
 
 #[test]
 fn advice_and_the_output_of_programs_are_never_sent() {
-    let text = leaseward_state::internal::join_hook_output("failed".into(), "hunter2");
+    let text = leaseward_state::code::join_hook_output("failed".into(), "hunter2");
     let found = [pay(kinds::SERVER_DOWN, &text), kinds::OPEN_ACCESS.of_cluster("access", "open", "")];
     assert_eq!(Cluster::at_level(PROBLEMS).finds(&found, 60), ["failed"]);
 }

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_os::internal::{TaskSet, spawn};
+use leaseward_os::{TaskSet, spawn};
 use leaseward_raft::net::wire::MachineView;
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::OpenMachine;

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::Code;
-use leaseward_state::internal::join_hook_output;
+use leaseward_state::code::join_hook_output;
 
 use crate::limits::{CONTROL_OUTPUT_BYTES_MAX, LOGIN_OUTPUT_BYTES_MAX};
 use crate::remote::sentinel::find;

@@ -6,12 +6,14 @@
 //! - One process uses the record at a time.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::{Durability, Replacement};
 use leaseward_state::{FencingToken, ServerName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_machine::BootInstant;
+use leaseward_state::code::join_hook_output;
 use leaseward_state::command::ServerReport;
-use leaseward_state::internal::{join_hook_output, public_reason};
 use leaseward_state::server::{RestartPolicy, ServerSpec, ServerStatus};
+use leaseward_state::text::public_reason;
 use leaseward_state::{Code, Command, FencingToken, MachineName, ServerName};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};

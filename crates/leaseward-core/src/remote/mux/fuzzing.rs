@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use tokio::io::{Empty, empty};
 use tokio::sync::mpsc;
 use tokio::task::yield_now;

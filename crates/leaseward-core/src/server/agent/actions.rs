@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_machine::{Exec, Supervisor};
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::limits::{ACTION_ABANDONED_AFTER, ACTION_POLL};
 use leaseward_raft::net::wire::{ActionRequest, AgentQueryResult, ServerAction};
 use leaseward_state::{Code, Revision};

@@ -6,7 +6,8 @@ use leaseward_machine::Supervisor;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::MachineName;
 use leaseward_state::feature::QUERIES;
-use leaseward_state::internal::{Respond, TeardownPoll};
+use leaseward_state::poll::Respond;
+use leaseward_state::server::TeardownPoll;
 use tokio::time::sleep;
 use tracing::debug;
 

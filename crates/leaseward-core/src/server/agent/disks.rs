@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use leaseward_machine::internal::disk_faults;
-use leaseward_os::internal::spawn_blocking;
-use leaseward_state::internal::{DiskFaults, ReportDisks};
+use leaseward_os::spawn_blocking;
+use leaseward_state::machine::{DiskFaults, ReportDisks};
 use leaseward_state::{Command, MachineName, SessionId};
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use leaseward_machine::{Error, StopMode};
-use leaseward_os::internal::TaskSet;
-use leaseward_state::internal::SafetyRule;
+use leaseward_os::TaskSet;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::server::Certificate;
 use leaseward_state::{FencingToken, ServerName};
 use tokio::sync::watch;

@@ -15,10 +15,9 @@ use std::time::Duration;
 
 use leaseward_machine::supervisor::Phase;
 use leaseward_machine::{StopMode, Supervisor};
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_state::command::{OpenMachine, ServerReport};
-use leaseward_state::internal::instance_name;
-use leaseward_state::server::{ServerSpec, ServerStatus};
+use leaseward_state::server::{ServerSpec, ServerStatus, instance_name};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

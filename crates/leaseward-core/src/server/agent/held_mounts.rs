@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::internal::{HeldMounts, ServerCommand};
 use leaseward_state::order::Action;
+use leaseward_state::server::{HeldMounts, ServerCommand};
 use leaseward_state::{FencingToken, Refusal, Reply, ServerName};
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -7,7 +7,10 @@
 use std::collections::BTreeMap;
 
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::internal::{Doc, NamedPoll, Respond, SetOrder};
+use leaseward_state::doc::Doc;
+use leaseward_state::machine::SetOrder;
+use leaseward_state::named_polls::NamedPoll;
+use leaseward_state::poll::Respond;
 use leaseward_state::{Code, Revision, SetName};
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leaseward_machine::supervisor::Phase;
 use leaseward_machine::{Adopted, Error, SupervisorEvent, SupervisorEventKind};
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::limits::CLIENTS_KEPT_MAX;
 use leaseward_state::server::{Connection, ServerSpec};
@@ -17,7 +17,9 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::grants::{self, extend_deadlines, retire};
+use super::grants::{
+    extend_deadlines, retire, {self},
+};
 use super::kills::Kills;
 use super::reconciler::{Effect, Facts, Input, Reconciler, ServerEvent, Step};
 use super::supervise::Supervise;

@@ -10,13 +10,12 @@ use std::time::Duration;
 
 use leaseward_machine::Supervisor;
 use leaseward_machine::internal::run_check;
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::ServerName;
 use leaseward_state::feature::{PREFERENCES, REPLICAS};
-use leaseward_state::internal::{
-    CheckKind, PreferencePoll, ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll, public_reason,
-};
+use leaseward_state::standby::{CheckKind, PreferencePoll, ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
+use leaseward_state::text::public_reason;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};

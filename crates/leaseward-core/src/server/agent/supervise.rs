@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use leaseward_machine::internal::{self, HeldMounts};
+use leaseward_machine::internal::{
+    HeldMounts, {self},
+};
 use leaseward_machine::supervisor::ServerReport;
 use leaseward_machine::{BootInstant, Error, StartOrder, StopMode, Supervisor};
-use leaseward_state::internal::{Extensions, public_reason};
+use leaseward_state::extended::Extensions;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
+use leaseward_state::text::public_reason;
 use leaseward_state::{FencingToken, ServerName};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};

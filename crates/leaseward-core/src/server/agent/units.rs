@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use leaseward_machine::Supervisor;
 use leaseward_machine::internal::{MountScanner, UnitGuards, inherit_timeouts, unit_guards};
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_raft::net::wire::MachineView;
+use leaseward_state::extended::Extensions;
+use leaseward_state::extension::Extension;
 use leaseward_state::feature::UNITS;
-use leaseward_state::internal::{
-    Extension, Extensions, MountStatuses, ReportMounts, ReportUnits, UnitOrders, UnitStatus, UnitStatuses, UnitsPoll,
+use leaseward_state::unit::{
+    MountStatuses, ReportMounts, ReportUnits, UnitOrders, UnitStatus, UnitStatuses, UnitsPoll,
 };
 use leaseward_state::{Command, Revision};
 use tokio::sync::watch;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use leaseward_raft::net::wire::MachineView;
 use leaseward_raft::runtime::random;
-use leaseward_state::internal::{Extensions, MachinePoll};
+use leaseward_state::extended::Extensions;
+use leaseward_state::machine::MachinePoll;
 use leaseward_state::{MachineName, Revision};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

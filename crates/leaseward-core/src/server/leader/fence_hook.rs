@@ -21,15 +21,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_failover::plan::{LeaderObservations, brake};
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_raft::{BoxedFuture, Replica};
 use leaseward_state::feature::{FENCE_RUNS, PROOFS};
-use leaseward_state::internal::{
-    MachineCommand, SafetyRule, ServerCommand, awaited_return, fence_error, fence_runs, public_reason,
-};
+use leaseward_state::machine::{MachineCommand, awaited_return, fence_runs};
 use leaseward_state::propose::Propose;
-use leaseward_state::server::{FenceProof, Hook, HookStep, Placement};
+use leaseward_state::rules::SafetyRule;
+use leaseward_state::server::{FenceProof, Hook, HookStep, Placement, ServerCommand, fence_error};
+use leaseward_state::text::public_reason;
 use leaseward_state::{Command, Event, FencingToken, MachineName, Reply, Revision, ServerName, State, Term};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};

@@ -9,8 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::Replica;
-use leaseward_state::internal::{MachineCommand, ResetStep, SafetyRule, stop_time, timed_spec};
+use leaseward_state::machine::{MachineCommand, ResetStep};
 use leaseward_state::propose::Propose;
+use leaseward_state::rules::SafetyRule;
+use leaseward_state::server::stop_time;
+use leaseward_state::unit::timed_spec;
 use leaseward_state::{Command, MachineName, Reply, State, Term};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
+use leaseward_state::code::join_hook_output;
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::{
-    Duty, DutyResult, Position, ReplicaAction, ReplicaOrder, ReplicaPoll, join_hook_output, public_reason,
-};
+use leaseward_state::service::{Duty, DutyResult, Position, ReplicaAction, ReplicaOrder, ReplicaPoll};
+use leaseward_state::text::public_reason;
 use leaseward_state::{Refusal, Revision};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};

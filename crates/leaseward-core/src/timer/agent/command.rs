@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leaseward_machine::internal::{Job, JobExit, has_exited};
 use leaseward_machine::{BootInstant, GuardOrder, Guarded};
-use leaseward_os::internal::{Account, spawn_blocking};
+use leaseward_os::{Account, spawn_blocking};
 use leaseward_state::server::{Exit, FenceLevel};
 use leaseward_state::timer::{AttemptResult, Outcome};
 use tokio::time::sleep;

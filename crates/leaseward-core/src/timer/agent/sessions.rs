@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use leaseward_machine::boot_id;
 use leaseward_machine::internal::{JOBS_DIR, Job};
-use leaseward_os::internal::{Durability, Replacement, spawn_blocking};
+use leaseward_os::{Durability, Replacement, spawn_blocking};
 use leaseward_state::{FencingToken, SessionId, TimerName};
 use serde::{Deserialize, Serialize};
 

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap, hash_map};
 
-use leaseward_state::internal::ScheduleChange;
 use leaseward_state::limits::{TIMER_CATCH_UP_MAX, TIMER_RUNS_PER_AGENT_MAX};
-use leaseward_state::timer::{Misfire, Occurrence, Outcome, Run, Schedule, Skipped, Start, Step, Timer};
+use leaseward_state::timer::{
+    Misfire, Occurrence, Outcome, Run, Schedule, ScheduleChange, Skipped, Start, Step, Timer,
+};
 use leaseward_state::{FencingToken, SessionId, State, TimerName, UnixMillis};
 use tracing::error;
 

@@ -6,15 +6,20 @@
 //! - Only this node's backups of this cluster are ever removed, so the directory can hold other files.
 //! - A backup leaves the free space that the log needs.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufReader, Write as _};
+use std::fs::{
+    DirBuilder, File, {self},
+};
+use std::io::{
+    BufReader, Write as _, {self},
+};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
-use leaseward_raft::internal::Hosting;
+use leaseward_raft::Hosting;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::disk::sync_names;
-use leaseward_state::internal::{BackupFile, SafetyRule};
+use leaseward_state::machine::BackupFile;
+use leaseward_state::rules::SafetyRule;
 use rustix::fs::{Advice, fadvise, statvfs};
 
 use super::check::read_back;

@@ -7,10 +7,12 @@
 //! - An error ends the stream without its trailer, so a partial backup never passes verification.
 
 use std::cell::OnceCell;
-use std::io::{self, Write};
+use std::io::{
+    Write, {self},
+};
 use std::sync::Arc;
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_raft::Frames;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Revision, State};

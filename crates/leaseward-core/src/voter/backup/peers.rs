@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use leaseward_raft::internal::{Peers, former_peers};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
+use leaseward_raft::{Peers, former_peers};
 use leaseward_state::tls::TlsMode;
 use leaseward_state::{State, value};
 

@@ -4,17 +4,18 @@
 //! until the new generation is ready.
 
 use std::fs::File;
-use std::io::{self, BufWriter};
+use std::io::{
+    BufWriter, {self},
+};
 use std::mem::take;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_raft::Backend;
-use leaseward_raft::internal::{Hosting, peers_of};
 use leaseward_raft::replica::restore::{Unfinished, check_finished};
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::storage::cluster_id::ClusterId;
+use leaseward_raft::{Backend, Hosting, peers_of};
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Code, Generation, SetName, State, UnixMillis};
 use leaseward_sync::BlobStore;

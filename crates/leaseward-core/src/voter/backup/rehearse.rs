@@ -3,7 +3,7 @@
 //! Invariant: its leader starts no work and contacts no one by itself. In particular it runs no fence hook, which would
 //! power off a machine of the live cluster.
 
-use leaseward_state::internal::notify::NotifyCommand;
+use leaseward_state::notify::NotifyCommand;
 use leaseward_state::server::Wanted;
 use leaseward_state::timer::TimerCommand;
 use leaseward_state::{Command, Entry, Reply, State, Term};

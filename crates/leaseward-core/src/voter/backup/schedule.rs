@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_machine::internal::run_piped;
-use leaseward_os::internal::Backoff;
-use leaseward_raft::Replica;
-use leaseward_raft::internal::hosting_of;
+use leaseward_os::Backoff;
 use leaseward_raft::runtime::background::detached;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::internal::{BackupFile, BackupReport, join_hook_output};
+use leaseward_raft::{Replica, hosting_of};
+use leaseward_state::code::join_hook_output;
+use leaseward_state::machine::{BackupFile, BackupReport};
 use leaseward_state::tls::Authority;
 use leaseward_state::{Revision, State, UnixMillis};
 use tokio::time::{Instant, sleep, timeout};
@@ -197,7 +197,7 @@ impl Scheduler {
             };
             if let Some((why, output)) = failure {
                 error!(file = file.name, why, "cannot copy a backup; trying again");
-                return Err(join_hook_output(why, &leaseward_os::internal::one_line(output.as_bytes())));
+                return Err(join_hook_output(why, &leaseward_os::one_line(output.as_bytes())));
             }
 
             let (backup_dir, name) = (self.backup_dir.clone(), file.name.clone());

@@ -4,10 +4,9 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_raft::internal::{Hosting, Unready, check_no_cluster, check_ready};
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::Tls;
-use leaseward_raft::{Replica, Settings, Start, StartOptions};
+use leaseward_raft::{Hosting, Replica, Settings, Start, StartOptions, Unready, check_no_cluster, check_ready};
 use leaseward_state::Code;
 use leaseward_state::tls::TlsMode;
 use tokio::time::{Instant, sleep};

@@ -8,8 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use leaseward_state::internal::held_on;
-use leaseward_state::server::{Cause, Placement, Server};
+use leaseward_state::server::{Cause, Placement, Server, held_on};
 use leaseward_state::{MachineName, ServerName};
 
 use super::Round;
@@ -18,7 +17,9 @@ use crate::limits::ARRANGED_MAX;
 use crate::placement::arrangement::{Arrangement, DownUnit};
 use crate::placement::displacement::has_sets;
 use crate::placement::{Choice, Load, Member, Unfit, home, members, should_run};
-use crate::plan::group::{self, Verdict};
+use crate::plan::group::{
+    Verdict, {self},
+};
 use crate::plan::{Fenced, fenced, poison, retry};
 
 /// The arrangement of one round.

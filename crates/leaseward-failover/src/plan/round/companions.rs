@@ -3,8 +3,9 @@
 //! Invariant: a companion waits for fencing like any server. It waits for no start slot, brake or earlier backoff,
 //! because its service is already active, and may be unreachable without it.
 
-use leaseward_state::internal::{Standby, held_on, is_retried, unit_obstacle};
-use leaseward_state::server::{Placement, Server, Wanted};
+use leaseward_state::server::{Placement, Server, Wanted, held_on, is_retried};
+use leaseward_state::standby::Standby;
+use leaseward_state::unit::unit_obstacle;
 use leaseward_state::{Command, ServiceName};
 
 use super::moves::is_due;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: one round never gives a disk to two servers. The state does not show the round's own assignments yet.
 
-use leaseward_state::internal::ServerCommand;
+use leaseward_state::server::ServerCommand;
 use leaseward_state::{ClusterMillis, Command, MachineName, ServerName};
 
 use super::Round;

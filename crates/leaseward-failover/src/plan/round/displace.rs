@@ -6,8 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use leaseward_state::internal::{Departure, Rearrange, retrying};
-use leaseward_state::server::Placement;
+use leaseward_state::server::{Departure, Placement, Rearrange, retrying};
 use leaseward_state::{MachineName, ServerName};
 
 use super::Round;

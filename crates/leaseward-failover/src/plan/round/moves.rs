@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::{mount_pin, retrying};
 use leaseward_state::network::Severity;
 use leaseward_state::server::{
-    Assignment, Cause, Failback, FailoverTarget, Placement, Readiness, Server, ServerStatus, Wanted,
+    Assignment, Cause, Failback, FailoverTarget, Placement, Readiness, Server, ServerStatus, Wanted, mount_pin,
+    retrying,
 };
 use leaseward_state::{Command, MachineName, ServerName, State};
 

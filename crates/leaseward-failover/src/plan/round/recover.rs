@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use leaseward_state::command::Assign;
-use leaseward_state::internal::{ServerCommand, fence_run, is_retried, retrying, unit_obstacle};
 use leaseward_state::limits::STABLE_AFTER_MS;
-use leaseward_state::server::{Cause, Placement, ServerStatus, Wanted};
+use leaseward_state::machine::fence_run;
+use leaseward_state::server::{Cause, Placement, ServerCommand, ServerStatus, Wanted, is_retried, retrying};
+use leaseward_state::unit::unit_obstacle;
 use leaseward_state::{Command, MachineName, ServerName};
 
 use super::Round;

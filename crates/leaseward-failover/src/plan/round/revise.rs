@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use leaseward_state::internal::{Violation, mount_pin};
+use leaseward_state::server::{Violation, mount_pin};
 use leaseward_state::{MachineName, ServerName};
 
 use super::Round;

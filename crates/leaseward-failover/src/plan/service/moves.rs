@@ -3,9 +3,8 @@
 //! Invariant: an active service is interrupted only for a target that can take it now.
 
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::{Duty, ReplicaAction};
 use leaseward_state::server::{Server, ServerStatus};
-use leaseward_state::service::MigrationPolicy;
+use leaseward_state::service::{Duty, MigrationPolicy, ReplicaAction};
 use leaseward_state::{Command, ServerName, ServiceName, State, Term};
 
 use crate::placement::companions::{CompanionFit, companion_fit, wanted_companions};

@@ -4,9 +4,8 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::{ReplicaAction, Replication};
 use leaseward_state::server::Server;
-use leaseward_state::service::Service;
+use leaseward_state::service::{ReplicaAction, Replication, Service};
 use leaseward_state::{Command, MachineName, ServerName, ServiceName, State, Term};
 
 use super::{choose_among, reason_to_stay};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::service_crashes;
+use leaseward_state::service::service_crashes;
 use leaseward_state::{ServerName, ServiceName, State};
 
 use crate::limits::{PRIMARY_BACKOFF_MAX, SERVICE_BACKOFF, SERVICE_BACKOFF_MAX};

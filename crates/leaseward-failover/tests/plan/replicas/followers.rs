@@ -3,10 +3,11 @@
 use std::assert_matches;
 
 use leaseward_state::feature::SAFE_DEFAULTS;
-use leaseward_state::internal::{Duty, DutyResult, Position, ReplicaAction, ServiceExtension};
 use leaseward_state::policy::Pause;
 use leaseward_state::service::ServiceReport::HostExited;
-use leaseward_state::service::{ServiceAction, ServiceCheck};
+use leaseward_state::service::{
+    Duty, DutyResult, Position, ReplicaAction, ServiceAction, ServiceCheck, ServiceExtension,
+};
 use leaseward_state::{Command, Term};
 
 use super::{ALL, Fixture, db, server};

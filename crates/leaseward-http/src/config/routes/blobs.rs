@@ -7,7 +7,7 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use leaseward_raft::internal::bulk_bytes_sent;
+use leaseward_raft::bulk_bytes_sent;
 use leaseward_state::{Code, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::frame;

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use leaseward_state::SetName;
-use leaseward_state::internal::kv::KeyRange;
+use leaseward_state::kv::KeyRange;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;

@@ -7,12 +7,14 @@ use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::Code;
 use leaseward_state::config::Digest;
 use leaseward_sync::format::delta::only_in;
 use leaseward_sync::format::frame;
-use leaseward_sync::format::patch::{self, Outline, Part};
+use leaseward_sync::format::patch::{
+    Outline, Part, {self},
+};
 use leaseward_sync::{EncodedManifest, digest_of};
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;

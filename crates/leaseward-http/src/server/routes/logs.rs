@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use futures_util::future::join_all;
 use leaseward_raft::limits::AGENT_QUERY_TIMEOUT;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
-use leaseward_state::internal::instance_name;
+use leaseward_state::server::instance_name;
 use leaseward_state::{Code, MachineName, ServerName, State as ClusterState};
 use serde::Deserialize;
 use utoipa::IntoParams;

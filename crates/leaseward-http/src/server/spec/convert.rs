@@ -3,13 +3,13 @@
 //! Invariants: a spec is shown with its defaults written out, except for optional additions such as the keys of its
 //! extension. An error names the key and the fix.
 
-use leaseward_state::internal::{self, InheritedTimeouts, ServerExtension, check_unit};
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{
-    CheckContext, Failback, FenceLevel, HealthCheck, HookStep, ManagerKind, Probe, RestartPolicy, ServerKind,
-    ServerSpec,
+    CheckContext, Failback, FenceLevel, HealthCheck, HookStep, InheritedTimeouts, ManagerKind, Probe, RestartPolicy,
+    ServerExtension, ServerKind, ServerSpec,
 };
-use leaseward_state::{MachineName, ServerName};
+use leaseward_state::unit::check_unit;
+use leaseward_state::{MachineName, ServerName, standby};
 
 use super::standby::StandbyCheckFile;
 use super::{
@@ -73,8 +73,8 @@ impl ServerFile {
             extension.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
         }
         let to_check = |file: &Option<StandbyCheckFile>, kind| file.as_ref().map(|it| it.to_check(kind)).transpose();
-        extension.standby_check = to_check(&self.standby_check, internal::CheckKind::Standby)?;
-        extension.preference_check = to_check(&self.preference_check, internal::CheckKind::Preference)?;
+        extension.standby_check = to_check(&self.standby_check, standby::CheckKind::Standby)?;
+        extension.preference_check = to_check(&self.preference_check, standby::CheckKind::Preference)?;
         extension.with_service = self.with_service().map_err(invalid)?;
         Ok((spec, extension))
     }

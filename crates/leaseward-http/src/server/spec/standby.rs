@@ -1,6 +1,6 @@
 //! The `[standby_check]` and `[preference_check]` tables of a server spec, and their defaults.
 
-use leaseward_state::internal::{CheckKind, StandbyCheck};
+use leaseward_state::standby::{CheckKind, StandbyCheck};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

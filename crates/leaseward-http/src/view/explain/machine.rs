@@ -1,7 +1,7 @@
 //! Explains whether a machine is connected and accepts work, and what runs on it.
 
 use leaseward_core::internal::lockout_repair;
-use leaseward_failover::internal::{Obstacles, drain_obstacles};
+use leaseward_failover::{Obstacles, drain_obstacles};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::machine::Machine;
 use leaseward_state::server::{FenceLevel, Placement};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use leaseward_failover::internal::{InstanceRollout, InstanceSet, Obstacles};
+use leaseward_failover::{InstanceRollout, InstanceSet, Obstacles};
 use leaseward_state::event::RecordedEvent;
 use leaseward_state::{Event, Revision, ServerName, State};
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
+use leaseward_os::spawn;
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{Announce, FloatingAddress, RestartPolicy, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -13,9 +13,8 @@ use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::WORD;
-use super::test_network;
 use super::victim::{FENCED, FLOATING};
+use super::{WORD, test_network};
 use crate::os::clock::BootInstant;
 use crate::supervisor::{StartOrder, Supervisor, SupervisorConfig};
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use leaseward_os::internal::DEFAULT_PATH;
+use leaseward_os::DEFAULT_PATH;
 
 use super::{AUTO, WatchdogInfo, attribute, inspect_device};
 

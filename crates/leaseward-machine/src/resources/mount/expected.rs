@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use leaseward_state::internal::without_credentials;
+use leaseward_state::text::without_credentials;
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, Mounted};

@@ -7,8 +7,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use leaseward_state::internal::without_credentials;
 use leaseward_state::server::Mount;
+use leaseward_state::text::without_credentials;
 
 use super::disk::Disk;
 use super::{Identity, Mounted, holders, is_bind, is_from, namespaces, table};

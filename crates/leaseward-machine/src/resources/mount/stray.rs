@@ -7,16 +7,20 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use leaseward_state::Revision;
-use leaseward_state::internal::{FoundMount, MountOrder, MountStatus, MountStatuses, is_multi_mount_type, shell_word};
-use leaseward_state::text::needs_escape;
+use leaseward_state::text::{needs_escape, shell_word};
+use leaseward_state::unit::{FoundMount, MountOrder, MountStatus, MountStatuses, is_multi_mount_type};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::disk::{Disk, is_absent};
 use super::identity::Identities;
-use super::namespaces::{self, Namespace};
+use super::namespaces::{
+    Namespace, {self},
+};
 use super::writers::find_writer;
 use super::{Mounted, holders, resolve_point, table};
-use crate::os::fstab::{self, is_same_disk};
+use crate::os::fstab::{
+    is_same_disk, {self},
+};
 use crate::os::process::processes;
 
 /// One agent's view of the disks of its servers.

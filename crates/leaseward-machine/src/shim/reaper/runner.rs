@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 
-use leaseward_os::internal::Account;
+use leaseward_os::Account;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};

@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::Backoff;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpgid};
 
@@ -26,7 +26,9 @@ use super::readers::Readers;
 use crate::limits::{BACKGROUND_TIMEOUT, STOP_SCAN_MAX, STOP_SCAN_MIN};
 use crate::os::clock::BootInstant;
 use crate::os::family::Descendant;
-use crate::os::signals::{self, Wait};
+use crate::os::signals::{
+    Wait, {self},
+};
 
 /// How the main process learns of a stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_os::internal::spawn_blocking;
-use leaseward_state::internal::{InheritedTimeouts, UnitTimeouts};
+use leaseward_os::spawn_blocking;
+use leaseward_state::server::InheritedTimeouts;
+use leaseward_state::unit::UnitTimeouts;
 use tokio::sync::watch;
 
 use crate::unit::downtime::is_package_manager_running;
-use crate::unit::systemd::{self, Properties};
+use crate::unit::systemd::{
+    Properties, {self},
+};
 
 /// The timeouts that the specs leave to their units, by unit.
 pub(crate) type Inherited = BTreeMap<String, InheritedTimeouts>;

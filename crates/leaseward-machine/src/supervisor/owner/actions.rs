@@ -9,9 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_state::internal::{program_name, public_reason};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Reload, ServerSpec};
+use leaseward_state::text::{program_name, public_reason};
 use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, oneshot, watch};
@@ -19,7 +19,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::{Command, Owner};
-use crate::files::{self, Files};
+use crate::files::{
+    Files, {self},
+};
 use crate::limits::{CONTEXT_CALL_MARGIN, PID_FILE_POLL};
 use crate::os::stall;
 use crate::shim::context::{Call, Context, Exec, ExecFailure, ExecOutput};

@@ -6,14 +6,16 @@
 //! - An unresponsive shim is killed, because its deadline could not be extended.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::{Durability, Replacement, spawn_blocking};
+use leaseward_os::{Durability, Replacement, spawn_blocking};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use serde::de::IgnoredAny;
@@ -23,18 +25,18 @@ use tracing::{error, info, warn};
 
 use super::leftovers::gather_records;
 use super::{ADDRESSES, Owner};
-use crate::Result;
 use crate::error::{Error, io_error};
-use crate::files::{self, ExitRecord, Files, LiveRecord};
+use crate::files::{
+    ExitRecord, Files, LiveRecord, {self},
+};
 use crate::limits::{ADOPT_WAIT, DYING_AGENT_WAIT};
-use crate::os::cgroup;
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::process::Pidfd;
-use crate::os::stall;
+use crate::os::{cgroup, stall};
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{launch, unfenced};
 use crate::supervisor::{Adopted, SupervisorConfig, SupervisorEvent, SupervisorEventKind};
-use crate::{fence, resources};
+use crate::{Result, fence, resources};
 
 impl Owner {
     /// Takes over the run directory.

@@ -4,9 +4,9 @@
 //! - The search for survivors does not depend on who killed them: the supervisor, a shim, a deadline or an earlier agent.
 //! - While an instance is blocked, [`SupervisorEventKind::NeedsReset`] is its latest event. Afterwards it is not.
 
-use leaseward_state::internal::public_reason;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::HookStep;
+use leaseward_state::text::public_reason;
 use tracing::error;
 
 use super::Owner;
@@ -15,7 +15,9 @@ use crate::os::clock::BootInstant;
 use crate::resources::obstacle::Obstacle;
 use crate::supervisor::dead_end::Change;
 use crate::supervisor::entry::State;
-use crate::supervisor::survivors::{self, Subject, Survivors};
+use crate::supervisor::survivors::{
+    Subject, Survivors, {self},
+};
 use crate::supervisor::{SupervisorEvent, SupervisorEventKind};
 
 /// The survivors of each server, with the number of the run that was searched.

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::{UNIT_STOPPED, UNIT_UPGRADING};
 use leaseward_state::name::ServerName;
+use leaseward_state::unit::{UNIT_STOPPED, UNIT_UPGRADING};
 use tokio::time::timeout;
 use tracing::info;
 

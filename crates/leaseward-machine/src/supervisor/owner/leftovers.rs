@@ -5,19 +5,23 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::{
+    ErrorKind, {self},
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leaseward_os::internal::{Backoff, Durability, Replacement};
-use leaseward_state::internal::public_reason;
+use leaseward_os::{Backoff, Durability, Replacement};
+use leaseward_state::text::public_reason;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{error, info};
 
 use super::Owner;
 use crate::address::Addresses;
-use crate::files::{self, DURABLE_LINK, Files};
+use crate::files::{
+    DURABLE_LINK, Files, {self},
+};
 use crate::limits::{STUCK_PAUSE, STUCK_PAUSE_MAX};
 use crate::os::stall;
 use crate::resources::ServerResources;

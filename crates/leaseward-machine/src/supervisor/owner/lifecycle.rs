@@ -8,30 +8,39 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_state::internal::public_reason;
 use leaseward_state::limits::STOP_GRACE_MS;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec, ServerStatus};
+use leaseward_state::text::public_reason;
 use leaseward_state::token::FencingToken;
 use tracing::{debug, error, info, warn};
 
 use super::Owner;
 use super::setup::{is_permanent_here, refusal};
 use crate::error::Error;
-use crate::files::{self, CauseRecord, Files};
+use crate::files::{
+    CauseRecord, Files, {self},
+};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::{SHIM_LINGER, TRY_LATER_PAUSE};
 use crate::os::clock::BootInstant;
 use crate::os::process::{Pidfd, ProcessId};
-use crate::resources::{self, Failure};
+use crate::resources::{
+    Failure, {self},
+};
 use crate::shim::context::Context;
-use crate::shim::launch::{self, Running};
+use crate::shim::launch::{
+    Running, {self},
+};
 use crate::shim::protocol::{Order, Request};
 use crate::shim::unfenced;
 use crate::supervisor::entry::{Entry, ExitReport, Notice, State, Verdict, check, order};
-use crate::supervisor::health::{self, unit::TimedUnit};
+use crate::supervisor::health::unit::TimedUnit;
+use crate::supervisor::health::{self};
 use crate::supervisor::probe::Prober;
-use crate::supervisor::restart::{self, Next};
+use crate::supervisor::restart::{
+    Next, {self},
+};
 use crate::supervisor::state_file::NodeManagerState;
 use crate::supervisor::{Started, StopMode, SupervisorEventKind};
 use crate::unit::downtime::Downtime;

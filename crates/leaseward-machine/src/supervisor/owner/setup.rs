@@ -8,26 +8,32 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use leaseward_os::internal::{Backoff, spawn};
+use leaseward_os::{Backoff, spawn};
 use leaseward_state::Code;
-use leaseward_state::internal::{InheritedTimeouts, public_reason};
 use leaseward_state::name::ServerName;
-use leaseward_state::server::{Announce, FenceLevel, HookStep, ServerSpec};
+use leaseward_state::server::{Announce, FenceLevel, HookStep, InheritedTimeouts, ServerSpec};
+use leaseward_state::text::public_reason;
 use leaseward_state::token::FencingToken;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::Owner;
 use crate::error::Error;
-use crate::files::{self, Files};
+use crate::files::{
+    Files, {self},
+};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::{SHIM_LOG_BYTES_MAX, STUCK_PAUSE, STUCK_PAUSE_MAX};
 use crate::os::clock::BootInstant;
 use crate::resources::correction::corrected;
 use crate::resources::obstacle::Obstacle;
-use crate::resources::{self, DeadlineWatch, Failure, Record, ServerResources};
+use crate::resources::{
+    DeadlineWatch, Failure, Record, ServerResources, {self},
+};
 use crate::shim::launch::spares::Spares;
-use crate::shim::launch::{self, Running};
+use crate::shim::launch::{
+    Running, {self},
+};
 use crate::shim::protocol::{Order, Work};
 use crate::supervisor::SupervisorEventKind;
 use crate::supervisor::entry::{Entry, ExitReport, Notice, State, order};

@@ -8,14 +8,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use leaseward_os::internal::{spawn, spawn_blocking};
+use leaseward_os::{spawn, spawn_blocking};
 use leaseward_state::name::ServerName;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinHandle;
 
 use crate::Result;
 use crate::error::{Error, io_error};
-use crate::files::{self, Files, TokenRecord};
+use crate::files::{
+    Files, TokenRecord, {self},
+};
 
 /// A write of a token's file. It continues when the handle is dropped.
 pub(in crate::supervisor) struct PendingWrite(JoinHandle<Result<()>>);

@@ -4,9 +4,13 @@ use std::sync::Arc;
 
 use leaseward_state::Revision;
 use leaseward_state::config::spec::SetSpec;
-#[doc(inline)]
-pub use leaseward_state::internal::{MachineView, SetOrder, VersionOrder};
 use leaseward_state::lease::Grant;
+#[doc(inline)]
+pub use leaseward_state::machine::MachineView;
+#[doc(inline)]
+pub use leaseward_state::machine::SetOrder;
+#[doc(inline)]
+pub use leaseward_state::machine::VersionOrder;
 use serde::{Deserialize, Serialize};
 
 /// The desired state of a config set for the programs that watch it.

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use tokio::time::{Instant, timeout};
 
 use crate::consensus::log_sync::LogSync;

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use tokio::time::Instant;
 
 use crate::net::connection::CallError;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::session::Owner;
 use leaseward_state::{FencingToken, LeaseName, Revision, SessionId, State, Term};
 use tracing::{debug, warn};

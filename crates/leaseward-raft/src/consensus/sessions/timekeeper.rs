@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
-use leaseward_state::internal::MachineCommand;
+use leaseward_os::spawn;
+use leaseward_state::machine::MachineCommand;
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, Request, SessionId, Term};
 use tokio::time::{Instant, sleep, sleep_until};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leaseward_postgres::Database;
-use leaseward_state::internal::CodedError;
+use leaseward_state::code::CodedError;
 use leaseward_state::{Code, Command};
 
 /// Refuses a command whose TTL or delay exceeds the database's limits.

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::{Code, State};
 use tokio::time::{sleep, timeout};
 

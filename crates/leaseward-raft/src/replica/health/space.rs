@@ -9,8 +9,9 @@
 //! 4. Inside the log's reserve, it accepts only commands that free space or keep servers running.
 //! 5. In the second half of that reserve, it accepts nothing.
 
-use leaseward_state::internal::kv::{ImportStep, KvCommand, Op, Txn};
-use leaseward_state::internal::{CodedError, is_key_traffic};
+use leaseward_state::code::CodedError;
+use leaseward_state::command::is_key_traffic;
+use leaseward_state::kv::{ImportStep, KvCommand, Op, Txn};
 use leaseward_state::{Code, Command};
 
 use crate::consensus::proposer::has_priority;
@@ -133,7 +134,7 @@ fn stores_keys(command: &Command) -> bool {
 #[cfg(test)]
 mod tests {
     use leaseward_state::SessionId;
-    use leaseward_state::internal::kv::{Delete, Put};
+    use leaseward_state::kv::{Delete, Put};
 
     use super::*;
 

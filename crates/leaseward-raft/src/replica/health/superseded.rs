@@ -13,7 +13,7 @@ use std::sync::{Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_state::Command;
-use leaseward_state::internal::kv::KvCommand;
+use leaseward_state::kv::KvCommand;
 use tokio::time::{Instant, sleep};
 
 use crate::replica::forward::Forwarder;

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leaseward_postgres::internal::{keep_addresses_in, set_attempt_timeout};
-use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables};
+use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables, keep_addresses_in, set_attempt_timeout};
 use leaseward_state::{Code, Generation, State};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::database::offline::{self, Image};
+use crate::database::offline::{
+    Image, {self},
+};
 use crate::database::{exemption, query_timeout};
 use crate::hosting::Hosting;
 use crate::replica::aside::set_aside;

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_state::feature::ADDRESS_CHANGES;
 use openraft::ChangeMembers;
 use tokio::time::{sleep, timeout};

@@ -12,7 +12,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;

@@ -14,8 +14,8 @@ use std::io::ErrorKind;
 use std::sync::Weak;
 use std::time::Duration;
 
-use leaseward_os::internal::TaskSet;
-use leaseward_state::internal::SafetyRule;
+use leaseward_os::TaskSet;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::{Code, Command, MachineName, Revision, State, Term};
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};

@@ -5,19 +5,21 @@
 //!
 //! Unlike `formation.rs`, this cannot tell a peer that is stopped from one that has never run.
 
-use std::io::{self, ErrorKind};
+use std::io::{
+    ErrorKind, {self},
+};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_state::Code;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::limits::HELLO_TIMEOUT;
-use crate::net::internal::is_from_a_cluster;
+use crate::net::is_from_a_cluster;
 use crate::replica::error::StartError;
 use crate::replica::log::attach::refused;
 use crate::runtime::BoxedFuture;

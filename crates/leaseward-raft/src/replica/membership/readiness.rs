@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 
 use crate::replica::membership::Members;
 use crate::stored::Membership;

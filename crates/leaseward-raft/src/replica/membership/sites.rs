@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use leaseward_state::feature::ENDURANCE;
-use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond};
+use leaseward_state::machine::{NodeHealth, NodeHealthPoll};
+use leaseward_state::poll::Respond;
 use leaseward_state::{MachineName, State};
 
 use crate::net::wire::{RpcRequest, RpcResponse};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leaseward_state::internal::SafetyRule;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::{Code, Generation, Revision};
 
 use crate::consensus::confirm::is_quorum;

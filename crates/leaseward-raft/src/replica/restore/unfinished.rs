@@ -5,15 +5,14 @@
 //! - While it exists, no node starts, so a half-restored directory never becomes an empty cluster.
 //! - Only the command that left a marker continues after it, or a restore replaces everything.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use leaseward_state::{Code, Generation, State};
 
 use super::{claimable, write_start};
 use crate::hosting::Hosting;
-use crate::net::internal::ADDRESSES_FILE;
+use crate::net::ADDRESSES_FILE;
 use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
 use crate::replica::health::marker::FORMER_PEERS;

@@ -7,16 +7,18 @@
 
 use std::sync::{Arc, Weak};
 
-use leaseward_state::access::{self, Permission};
+use leaseward_state::access::{
+    Permission, {self},
+};
 use leaseward_state::audit::Principal;
+use leaseward_state::config::EarlierVersionPoll;
 use leaseward_state::feature::SAFEGUARDS;
-use leaseward_state::internal::{EarlierVersionPoll, NamedPoll, Respond};
+use leaseward_state::named_polls::NamedPoll;
+use leaseward_state::poll::Respond;
 use leaseward_state::tls::Subject;
 use leaseward_state::{Code, Command, Request, SessionId, SetName, State, TokenName, UnixMillis};
 
-use crate::codec;
 use crate::consensus::wakeups::Topic;
-use crate::legacy;
 use crate::limits::HELLO_TIMEOUT;
 use crate::net::caller::{Caller, Credential};
 use crate::net::origin::Origin;
@@ -26,6 +28,7 @@ use crate::replica::rpc::permissions::permits;
 use crate::runtime::clock::wall_millis;
 use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::tls::TlsError;
+use crate::{codec, legacy};
 
 fn denied(reason: impl std::fmt::Display) -> TlsError {
     TlsError::new(Code::PermissionDenied, reason)

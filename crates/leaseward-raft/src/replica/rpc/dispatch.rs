@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use futures_util::TryFutureExt;
 use leaseward_state::Code;
-use leaseward_state::internal::{MachinePoll, NamedPoll, NodeHealth, ServicePoll};
+use leaseward_state::machine::{MachinePoll, NodeHealth};
+use leaseward_state::named_polls::NamedPoll;
+use leaseward_state::service::ServicePoll;
 
 use crate::net::wire::{Hello, RpcRequest, RpcResponse};
 use crate::replica::leasing::LeasingStatus;

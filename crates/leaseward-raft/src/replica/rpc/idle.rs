@@ -4,14 +4,15 @@
 //! so a caller that is revoked meanwhile gets only the refusal.
 
 use leaseward_state::config::Digest;
-use leaseward_state::internal::{MachinePoll, Poll, Topic};
+use leaseward_state::machine::MachinePoll;
+use leaseward_state::poll::{Poll, Topic};
 use leaseward_state::tls::CertificateStatus;
 use leaseward_state::{Revision, State};
 use tokio::time::timeout;
 
 use crate::limits::IDLE_POLL_WAIT;
+use crate::net::IdlePoll;
 use crate::net::caller::{Caller, Credential};
-use crate::net::internal::IdlePoll;
 use crate::net::wire::{Hello, RpcRequest};
 use crate::replica::rpc::PeerServer;
 use crate::replica::rpc::permissions::permits;

@@ -7,7 +7,8 @@
 use std::sync::atomic::Ordering;
 
 use leaseward_state::feature::SAFE_AT_CREATION;
-use leaseward_state::internal::{NamedPoll, TimerPoll};
+use leaseward_state::named_polls::NamedPoll;
+use leaseward_state::timer::TimerPoll;
 use leaseward_state::{Command, Revision, SessionId, State};
 
 use crate::net::origin::Origin;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use leaseward_state::internal::{MachinePoll, Poll, Respond, Topic};
+use leaseward_state::machine::MachinePoll;
+use leaseward_state::poll::{Poll, Respond, Topic};
 use leaseward_state::{Code, MachineName, Revision, State};
 use tokio::time::{Instant, timeout, timeout_at};
 

@@ -2,7 +2,8 @@
 
 use leaseward_state::access::Permission;
 use leaseward_state::audit::Principal;
-use leaseward_state::internal::{Poll, TimerPoll};
+use leaseward_state::poll::Poll;
+use leaseward_state::timer::TimerPoll;
 use leaseward_state::{Code, State, UnixMillis};
 use tokio::time::timeout;
 

@@ -13,7 +13,9 @@ use tokio::time::Instant;
 
 use crate::consensus::confirm::{Confirmer, Rounds};
 use crate::consensus::disk_speed::DiskSpeed;
-use crate::consensus::election::{self, Elections};
+use crate::consensus::election::{
+    Elections, {self},
+};
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::leader_probe::LeaderProbe;
 use crate::consensus::leader_ready;
@@ -23,7 +25,7 @@ use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::consensus::workers::Workers;
 use crate::database::{DatabaseLog, Node};
 use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
-use crate::net::internal::Executors;
+use crate::net::Executors;
 use crate::replica::health::Health;
 use crate::replica::housekeeping;
 use crate::replica::local::LocalNode;

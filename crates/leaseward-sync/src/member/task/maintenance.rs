@@ -9,9 +9,9 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
+use leaseward_state::code::CodedError;
 use leaseward_state::config::spec::DriftRule;
 use leaseward_state::config::{DriftedPath, SyncState};
-use leaseward_state::internal::CodedError;
 use leaseward_state::token::UnixMillis;
 use tokio::time::timeout;
 
@@ -23,8 +23,7 @@ use crate::member::attribution::{ChangeAuthor, names};
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking, drop_leftovers, rollback_chunks};
 use crate::member::inotify::Watch;
-use crate::member::render;
-use crate::member::{WantedSet, WantedVersion};
+use crate::member::{WantedSet, WantedVersion, render};
 use crate::patterns::Patterns;
 use crate::scan::ScanRules;
 

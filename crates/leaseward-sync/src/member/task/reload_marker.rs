@@ -10,7 +10,7 @@
 
 use std::path::PathBuf;
 
-use leaseward_os::internal::spawn_blocking;
+use leaseward_os::spawn_blocking;
 use leaseward_state::config::Digest;
 
 use crate::error::{Result, at};

@@ -8,7 +8,7 @@
 
 use leaseward_state::Code;
 use leaseward_state::config::SyncState;
-use leaseward_state::internal::public_reason;
+use leaseward_state::text::public_reason;
 use tokio::time::{Instant, interval_at, sleep};
 
 use super::SetTask;

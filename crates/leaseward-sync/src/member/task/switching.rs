@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
 
 use leaseward_state::config::{Digest, SetStep};
-use leaseward_state::internal::public_reason;
+use leaseward_state::text::public_reason;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -25,8 +25,7 @@ use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking, fetch_now};
 use crate::member::hooks::Run;
-use crate::member::prepare::PreparedVersion;
-use crate::member::prepare::{Member, environment};
+use crate::member::prepare::{Member, PreparedVersion, environment};
 use crate::member::{WantedSet, WantedVersion};
 
 impl SetTask {

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use leaseward_state::internal::InputReads;
+use leaseward_state::config::InputReads;
 
 use super::context::Scope;
 use super::engine::whitespace_options;

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::config::{Digest, Manifest, ManifestNode};
-use leaseward_state::internal::{InputReads, TemplateInputs};
+use leaseward_state::config::{Digest, InputReads, Manifest, ManifestNode, TemplateInputs};
 
 use super::{Facts, Filler, RenderSession};
 use crate::error::{Error, Result};

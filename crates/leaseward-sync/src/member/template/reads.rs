@@ -1,6 +1,6 @@
 //! Set operations on what templates have read. Pure.
 
-use leaseward_state::internal::{InputReads, TableReads, TemplateInputs};
+use leaseward_state::config::{InputReads, TableReads, TemplateInputs};
 
 fn tables(reads: &InputReads) -> [&TableReads; 3] {
     [&reads.machines, &reads.servers, &reads.services]

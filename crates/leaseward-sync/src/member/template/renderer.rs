@@ -12,13 +12,15 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::io::{self, BufReader, PipeReader, PipeWriter, Read, Write};
+use std::io::{
+    BufReader, PipeReader, PipeWriter, Read, Write, {self},
+};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, ChildStdout, Command, ExitCode, ExitStatus, Stdio};
 use std::sync::Arc;
 
-use leaseward_state::internal::{InputReads, TemplateInputs};
+use leaseward_state::config::{InputReads, TemplateInputs};
 use rustix::process::{DumpableBehavior, Resource, Rlimit, Signal, getrlimit, set_dumpable_behavior, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 

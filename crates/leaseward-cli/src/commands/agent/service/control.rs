@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_os::internal::SocketPath;
+use leaseward_os::SocketPath;
 use leaseward_state::Code;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::voter::Voter;
-use leaseward_etcd::internal as etcd;
+use leaseward_etcd as etcd;
 use leaseward_http::Api;
-use leaseward_os::internal::TaskSet;
+use leaseward_os::TaskSet;
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::{Replica, Start, StartOptions};
 use leaseward_state::Code;
@@ -93,7 +93,7 @@ impl Run {
             founding::check(settings, &self.ports.peer).await?;
         }
 
-        leaseward_raft::internal::Hosting::Daemon.record(&replica.data).ok();
+        leaseward_raft::Hosting::Daemon.record(&replica.data).ok();
         // The failure is logged when it is published.
         replica.fatal = Arc::new(|_| ());
         let mut options = StartOptions::default();

@@ -4,15 +4,19 @@ use std::assert_matches;
 
 use leaseward_state::audit::Principal;
 use leaseward_state::command::OpenMachine;
+use leaseward_state::extended::Orders;
 use leaseward_state::feature::{FEATURE_LEVEL, KEYS, SAFE_DEFAULTS};
-use leaseward_state::internal::notify::{NotifyCommand, ReceiverSpec};
-use leaseward_state::internal::{Orders, Poll, Respond, StopRun, TimerExtension, TimerPoll, TimerStopsPoll};
 use leaseward_state::lease::LeaseState;
 use leaseward_state::machine::{Cordon, MachineProfile};
+use leaseward_state::notify::{NotifyCommand, ReceiverSpec};
+use leaseward_state::poll::{Poll, Respond};
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::server::FenceLevel;
 use leaseward_state::session::Incarnation;
-use leaseward_state::timer::{Attempt, AttemptReport, AttemptResult, HistoryEntry, Schedule, TimerCommand, TimerSpec};
+use leaseward_state::timer::{
+    Attempt, AttemptReport, AttemptResult, HistoryEntry, Schedule, StopRun, TimerCommand, TimerExtension, TimerPoll,
+    TimerSpec, TimerStopsPoll,
+};
 use leaseward_state::{ClusterMillis, Command, Entry, Reply, Revision, Term};
 
 use super::*;

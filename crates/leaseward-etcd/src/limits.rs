@@ -22,7 +22,7 @@ pub const WATCHERS_MAX: usize = 65_536;
 pub(crate) const WATCHER_BYTES: usize = 512;
 
 /// A request in protobuf must fit one command. In JSON it may be twice as long.
-pub const REQUEST_BYTES_MAX: usize = leaseward_state::internal::kv::REQUEST_BYTES_MAX;
+pub const REQUEST_BYTES_MAX: usize = leaseward_state::kv::REQUEST_BYTES_MAX;
 
 /// Comparisons and operations of a transaction and all nested ones. Two bytes of input can decode to [`ITEM_BYTES`].
 pub const ITEMS_MAX: usize = 4_096;
