@@ -28,6 +28,7 @@ pub mod extension;
 #[cfg(test)]
 mod extension_tests;
 pub mod feature;
+pub mod format;
 pub mod invariants;
 pub mod kv;
 pub mod label;

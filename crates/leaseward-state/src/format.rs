@@ -1,0 +1,8 @@
+//! The boundary between the live types and their stored and sent forms.
+//!
+//! Some released layouts are encoded by position, so they carry a later setting inside another field, or beside the
+//! value. Only these modules know that. They `lift` a stored form into a live type with plain fields, and `lower` it again.
+//!
+//! Invariants:
+//! - `lower(lift(x)) == x` for every `x` that a release can store or send. Voters compare digests of these bytes.
+//! - The list of encodings is closed. A new setting is a field of a document (`doc.rs`).
