@@ -10,7 +10,6 @@
 //! leader's plan is harmless, and the placement rules may change between releases.
 
 mod drain;
-mod legacy;
 pub mod limits;
 pub mod manager;
 pub mod master;
@@ -28,9 +27,3 @@ pub use plan::instances::{InstancePlanner, InstanceRollout, InstanceSet};
 pub use plan::service::retry::describe_crash_delay;
 pub use predict::rounds::{predict_rounds, restart_objection};
 pub use standbys::{fit_counts, missing_standbys};
-
-// Released paths of modules that live elsewhere.
-#[doc(hidden)]
-pub use predict as foresee;
-#[doc(hidden)]
-pub use validate as sane;

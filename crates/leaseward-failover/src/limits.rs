@@ -1,9 +1,5 @@
 //! The limits and timeouts of this crate, each with its unit and reason.
 
-mod legacy;
-
-#[doc(hidden)]
-pub use self::legacy::*;
 use std::time::Duration;
 
 /// Proposals of one plan that are in flight at the same time.

@@ -25,9 +25,6 @@ use crate::plan::service::ServicePlanner;
 use crate::plan::ticks::TickPlanner;
 use crate::plan::{LeaderObservations, plan};
 
-#[doc(hidden)]
-pub use LeaderClock as ReignClock;
-
 /// The clock with which the leader measures grace periods. It must never run fast.
 pub trait LeaderClock: Send + 'static {
     /// Returns the time since some fixed moment.

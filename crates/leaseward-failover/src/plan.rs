@@ -29,9 +29,6 @@ use crate::limits::{LOST_TOGETHER_MS, MASS_LOSS_WINDOW};
 use crate::placement::{Load, Member};
 use round::Round;
 
-#[doc(hidden)]
-pub use LeaderObservations as Observed;
-
 /// What the leader has observed in its current term, timed by its own clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaderObservations {

@@ -34,13 +34,6 @@ use crate::plan::instances::steps_without_waits;
 use crate::plan::service::next_step;
 use crate::plan::{LeaderObservations, plan_assuming};
 
-#[doc(hidden)]
-pub use Prediction as Foreseen;
-#[doc(hidden)]
-pub use predict as foresee;
-#[doc(hidden)]
-pub use predict_deaths as foresee_deaths;
-
 /// The predicted effect on one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prediction {

@@ -13,9 +13,6 @@ use leaseward_state::{Command, MachineName, ServerName, State};
 use crate::placement::{Unfit, able, candidates, members};
 use crate::predict::state_after;
 
-#[doc(hidden)]
-pub use UnsatisfiableSpec as Misfit;
-
 /// Why the cluster cannot run a server spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UnsatisfiableSpec {

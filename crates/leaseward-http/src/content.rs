@@ -61,7 +61,6 @@ pub trait Content: Send + Sync + 'static {
     fn may_keep(&self, set: SetName, keep: u32) -> BoxedFuture<'_, Result<u64, ContentError>>;
 
     /// Returns the retained versions whose content is lost, by set and number.
-    #[doc(hidden)]
     fn lost_versions(&self) -> Vec<(SetName, u64)> {
         Vec::new()
     }

@@ -18,7 +18,6 @@ mod history;
 mod lease;
 mod leasing;
 pub(crate) mod machine;
-#[doc(hidden)]
 pub mod number;
 mod operation;
 pub(crate) mod policy;
@@ -27,7 +26,6 @@ pub(crate) mod problem;
 pub(crate) mod sign_in;
 mod text;
 mod tls;
-#[doc(hidden)]
 pub mod toml_file;
 pub(crate) mod transaction;
 

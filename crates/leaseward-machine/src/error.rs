@@ -8,7 +8,6 @@ use leaseward_state::server::HookStep;
 use leaseward_state::token::FencingToken;
 
 use crate::hook::outcome::HookOutcome;
-use crate::legacy;
 use crate::os::clock::BootInstant;
 
 /// Why an operation on this machine failed.
@@ -169,7 +168,7 @@ impl Error {
             | Self::Stopping { .. }
             | Self::Unacked { .. }
             | Self::Busy { .. } => true,
-            Self::Launch { why, .. } => !legacy::is_permission_or_size(why),
+            Self::Launch { why, .. } => !is_permission_or_size(why),
             Self::Io { source, .. } => {
                 !matches!(source.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::FileTooLarge)
             }
@@ -214,6 +213,14 @@ impl Error {
 pub(crate) fn io_error(doing: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
     let path = path.into();
     move |source| Error::Io { doing, path, source }
+}
+
+/// Returns whether the reason for a failed start ends with the kernel's description of a permission or size error.
+fn is_permission_or_size(reason: &str) -> bool {
+    use nix::errno::Errno;
+    [Errno::EACCES, Errno::EPERM, Errno::E2BIG, Errno::EFBIG]
+        .into_iter()
+        .any(|errno| reason.ends_with(errno.desc()) || reason.ends_with(&io::Error::from(errno).to_string()))
 }
 
 #[cfg(test)]

@@ -35,10 +35,8 @@ pub mod fence;
 mod files;
 pub mod guarded;
 pub mod hook;
-#[doc(hidden)]
 pub mod internal;
 mod job;
-mod legacy;
 pub mod limits;
 pub mod os;
 mod piped;
@@ -54,21 +52,9 @@ pub use guarded::{GuardOrder, Guarded};
 pub use hook::HookOutcome;
 pub use os::clock::{BootInstant, boot_id};
 pub use shim::context::{Exec, ExecFailure, ExecOutput};
-#[doc(hidden)]
-pub use supervisor::SupervisorEventKind as Happened;
 pub use supervisor::{
     Adopted, StartOrder, StopMode, Supervisor, SupervisorConfig, SupervisorEvent, SupervisorEventKind, logs,
 };
 
 /// The result of this crate's operations.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
-
-// Released paths of modules that live elsewhere.
-#[doc(hidden)]
-pub use doctor::attack;
-#[doc(hidden)]
-pub use doctor::checkup;
-#[doc(hidden)]
-pub use os::clock;
-#[doc(hidden)]
-pub use os::file_limit;

@@ -1,9 +1,5 @@
 //! The limits and timeouts of this crate, each with its unit and rationale.
 
-mod legacy;
-
-#[doc(hidden)]
-pub use self::legacy::*;
 use std::time::Duration;
 
 /// The furthest ahead that a deadline may be. Leases last a day at most, so more indicates a unit error.

@@ -222,9 +222,6 @@ pub enum SupervisorEventKind {
     },
 }
 
-#[doc(hidden)]
-pub use SupervisorEventKind as Happened;
-
 /// A server's lifecycle phase on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
@@ -311,7 +308,6 @@ impl Supervisor {
     }
 
     /// Watches the resources that may have outlived their lease: a warning for each, by the path of its record.
-    #[doc(hidden)]
     #[must_use]
     pub fn leftovers(&self) -> watch::Receiver<BTreeMap<PathBuf, String>> {
         self.leftovers.clone()
@@ -324,7 +320,6 @@ impl Supervisor {
     }
 
     /// Replaces the added settings of the servers that this machine runs or prepares for.
-    #[doc(hidden)]
     pub fn set_extensions(&self, extensions: &[(String, Extension)]) {
         let servers = extensions.iter().filter_map(|(_, extension)| match extension {
             Extension::Server(added) => Some(added),
@@ -487,7 +482,6 @@ impl Supervisor {
     }
 
     /// Returns the instances whose teardown has failed and is being retried.
-    #[doc(hidden)]
     pub async fn stuck(&self) -> Vec<(ServerName, FencingToken)> {
         self.request(Command::AllStuck).await.unwrap_or_default()
     }
@@ -497,7 +491,6 @@ impl Supervisor {
     }
 
     /// Offers a server's current spec to a stuck teardown, which may take the failing hook from it.
-    #[doc(hidden)]
     pub async fn correct(&self, server: ServerName, token: FencingToken, spec: ServerSpec) {
         let _ = self.commands.send(Command::Correct(server, token, Box::new(spec))).await;
     }

@@ -9,9 +9,6 @@
 
 use leaseward_state::Generation;
 
-#[doc(hidden)]
-pub use self::{ClusterId as Life, ClusterRelation as Meeting};
-
 const SALT_BITS: u32 = 48;
 const LINEAGE_BITS: u32 = 64;
 

@@ -1,9 +1,5 @@
 //! The limits and timeouts of this crate, each with its unit and reason.
 
-mod legacy;
-
-#[doc(hidden)]
-pub use self::legacy::*;
 use std::time::Duration;
 
 /// Largest frame on a control connection, in bytes.
@@ -75,7 +71,6 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A request waits this long for a host to accept a connection, plus the [`ROUND_TRIPS_ALLOWED`] that are known. The
 /// attempt continues without it, and sends another SYN at this interval, which is sooner than the kernel would.
-#[doc(hidden)]
 pub const CONNECT_WAIT: Duration = Duration::from_millis(500);
 
 /// The measured round trips that a timeout adds for the network: those of a TLS connection and a request, or of a
@@ -147,7 +142,6 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How much longer an agent's long poll waits on the connection of its renewals. It bounds how long a node keeps the
 /// connection of a machine that has lost power.
-#[doc(hidden)]
 pub const IDLE_POLL_WAIT: Duration = Duration::from_secs(50);
 
 /// At the connection limit, a connection that sent a request this recently is closed only after those that never did.

@@ -2,13 +2,11 @@
 //!
 //! The Raft crates reach the host through these modules, so the simulation can replace it.
 
-#[doc(hidden)]
 pub mod background;
 pub mod clock;
 mod clock_kind;
 pub mod disk;
 pub(crate) mod duplex;
-#[doc(hidden)]
 pub mod private;
 pub mod random;
 #[cfg(feature = "simulation")]

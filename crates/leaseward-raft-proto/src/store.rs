@@ -34,7 +34,6 @@ pub type Change = (RecordKey, Option<Record>);
 pub struct Unusable(pub String);
 
 /// What a store needs in its next write.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NextWrite {
@@ -56,13 +55,11 @@ pub trait StateStore: Send + 'static {
     fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable>;
 
     /// Returns how far the stored state is applied, if that is known without reading it.
-    #[doc(hidden)]
     fn peek_applied(&self) -> Option<AppliedTo> {
         None
     }
 
     /// Returns how the next write must be made, for a state with this many bytes of keys.
-    #[doc(hidden)]
     fn next_write(&mut self, _key_bytes: u64) -> NextWrite {
         NextWrite::Changes
     }
@@ -80,13 +77,11 @@ pub trait StateStore: Send + 'static {
     fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable>;
 
     /// As [`StateStore::write`], for more changes than should be in memory at once.
-    #[doc(hidden)]
     fn write_from(&mut self, changes: &mut dyn Iterator<Item = Change>, applied: &AppliedTo) -> Result<(), Unusable> {
         self.write(&changes.collect::<Vec<_>>(), applied)
     }
 
     /// As [`StateStore::replace`], for more records than should be in memory at once.
-    #[doc(hidden)]
     fn replace_from(
         &mut self,
         records: &mut dyn Iterator<Item = (RecordKey, Record)>,

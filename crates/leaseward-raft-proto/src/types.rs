@@ -10,8 +10,6 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "server")]
 pub use self::type_config::{Metrics, Raft, Runtime, TypeConfig};
-#[doc(hidden)]
-pub use self::{BatchReplies as Answers, VotingEligibility as Standing};
 
 /// A node ID: the index of a committed entry. Each data directory gets a new one, and none is reused.
 pub type NodeId = u64;

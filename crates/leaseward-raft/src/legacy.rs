@@ -1,22 +1,5 @@
 //! What only earlier releases need: their paths, which the crate root re-exports, and a message that they parse.
 
-mod methods;
-
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub use crate::runtime::simulation;
-#[doc(hidden)]
-pub use crate::{
-    BlobSender as Giver, BoxedFuture as Later, VotingEligibility as Standing,
-    consensus::{
-        confirm, election, leader_contact as last_word, log_store, peer_acks as recall, proposer, sessions,
-        state_machine as machine,
-    },
-    replica::{forward, restore, survivor},
-    runtime::{clock, disk, random},
-    storage::{cluster_id as life, identity, sled_store, snapshot, store, wal},
-};
-
 /// Returns the message that refuses a caller from another cluster. Released nodes parse it, so the ID must come last.
 pub(crate) fn wrong_cluster(cluster: u128) -> String {
     format!("this node belongs to cluster {cluster:032x}")

@@ -36,9 +36,6 @@ pub use settings::{Settings, Timing};
 pub use storage::identity::Backend;
 pub use types::{NodeId, NodeInfo, VotingEligibility};
 
-#[doc(hidden)]
-pub use legacy::*;
-
 pub use consensus::benchmark::apply_encoded;
 pub use database::exemption::inherit_exemption;
 pub use hosting::Hosting;

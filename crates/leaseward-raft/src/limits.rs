@@ -1,9 +1,5 @@
 //! The limits and timeouts of this crate, each with its unit and reason.
 
-mod legacy;
-
-#[doc(hidden)]
-pub use self::legacy::*;
 use std::time::Duration;
 
 /// How often a busy follower aligns its count of cluster time with the log. A change of leader loses at most this much.

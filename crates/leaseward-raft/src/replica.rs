@@ -167,7 +167,6 @@ impl Replica {
     }
 
     /// Follows the key-value store.
-    #[doc(hidden)]
     #[must_use]
     pub fn keys(&self) -> Subscription {
         self.parts.view.subscribe([Topic::Keys])
@@ -201,14 +200,12 @@ impl Replica {
     }
 
     /// Returns whether this node's state has been out of date for three election timeouts, or was never current.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_leaderless(&self) -> bool {
         self.parts.view.is_leaderless()
     }
 
     /// Returns the cluster time that has passed since the entry with this stamp and revision.
-    #[doc(hidden)]
     #[must_use]
     pub fn age_of(&self, at: UnixMillis, revision: Revision) -> Duration {
         let state = self.parts.view.state();
@@ -230,7 +227,6 @@ impl Replica {
 
     /// Completes once the log writer and the apply loop have each shown that they are idle or advancing. It needs no
     /// leader, and never completes while one of them hangs. Cancel safe.
-    #[doc(hidden)]
     pub async fn responsive(&self) {
         let store = self.parts.view.log_store().clone();
         if let Ok(reached) = crate::runtime::background::blocking(move || store.writer().ping()).await {
@@ -248,14 +244,12 @@ impl Replica {
     }
 
     /// Describes for how long this node's disk has been stalled, if it is.
-    #[doc(hidden)]
     #[must_use]
     pub fn stalled_disk(&self) -> Option<String> {
         self.parts.health.stalled_disk()
     }
 
     /// Describes how this node's disk is slow or stalled, if it is.
-    #[doc(hidden)]
     #[must_use]
     pub fn slow_disk(&self) -> Option<String> {
         self.parts.health.slow_disk()

@@ -28,9 +28,6 @@ use crate::refusal::Refusal;
 use crate::table::{Single, Table};
 use crate::token::UnixMillis;
 
-#[doc(hidden)]
-pub use Permission as Need;
-
 pub use apply::signed_in;
 pub use command::{CreateKeyToken, KEYS_READ_ROLE, KEYS_ROLE};
 pub use sign_in::{SignInCommand, SignInSecret, SignInStep};
@@ -87,7 +84,6 @@ pub struct AccessToken {
 }
 
 /// What a caller presented to the receiving node. Stored by position, so new variants go at the end.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Credential {

@@ -39,7 +39,6 @@ pub enum Principal {
     /// An unauthenticated client, with its address.
     Anonymous(String),
     /// The owner of a session whose access token was revoked. It is never a caller.
-    #[doc(hidden)]
     RevokedToken(TokenName),
 }
 

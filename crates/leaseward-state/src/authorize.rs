@@ -66,7 +66,6 @@ impl State {
     ///
     /// # Errors
     /// [`Refusal::Denied`].
-    #[doc(hidden)]
     pub fn check_owner(&self, principal: &Principal, command: &Command) -> Result<(), Refusal> {
         if let Command::Atomic { commands, .. } = command {
             return commands.iter().try_for_each(|part| self.check_owner(principal, part));
@@ -92,7 +91,6 @@ impl State {
     }
 
     /// Returns whether a command acts on a lease that agents need, or on a session that has one.
-    #[doc(hidden)]
     #[must_use]
     pub fn disturbs_agents(&self, command: &Command) -> bool {
         let leases_of =
@@ -114,7 +112,6 @@ impl State {
     }
 
     /// Returns whether a command only manages a program's own sessions, leases, timers and reports.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_of_lease_holders(&self, command: &Command) -> bool {
         match command {

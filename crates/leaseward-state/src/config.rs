@@ -20,7 +20,6 @@
 pub(crate) mod apply;
 pub(crate) mod command;
 pub mod delta;
-#[doc(hidden)]
 pub mod exposure;
 pub(crate) mod extension;
 pub mod hook;
@@ -532,10 +531,6 @@ impl SyncState {
         }
     }
 }
-
-// Released paths of modules that live elsewhere.
-#[doc(hidden)]
-pub use render_inputs as terms;
 
 pub use extension::SetExtension;
 pub use inputs::poll::{InputsPoll, InputsView};

@@ -8,9 +8,6 @@ use crate::name::LeaseName;
 use crate::state::State;
 use crate::token::{FencingToken, SessionId};
 
-#[doc(hidden)]
-pub use TimerChanges as Timed;
-
 /// The changes to sessions and lease delays, which have deadlines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TimerChanges {

@@ -20,9 +20,6 @@ use crate::session::{Owner, SessionEnd};
 use crate::timer::TimerEvent;
 use crate::token::{FencingToken, Generation, Revision, SessionId, UnixMillis};
 
-#[doc(hidden)]
-pub use RecordedEvent as Recorded;
-
 /// An event with its position in the event history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedEvent {

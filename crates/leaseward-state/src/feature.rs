@@ -141,46 +141,37 @@ pub const LABEL_OVERRIDES: u32 = 21;
 
 /// From this level on, every credential is checked when its command is applied, sessions belong to their tokens, a
 /// restored cluster waits for earlier lease holders, and a service that kills its hosts is halted.
-#[doc(hidden)]
 pub const SAFEGUARDS: u32 = 22;
 
 /// From this level on, commands and records may be documents.
 pub(crate) const DOCUMENTS: u32 = 22;
 
 /// From this level on, queries are documents, and orders carry the extensions of specs.
-#[doc(hidden)]
 pub const QUERIES: u32 = 23;
 
 /// From this level on, failure windows and deadlines elapse in cluster time. Earlier releases kept the greatest wall
 /// clock stamp, so time stalled after one fast clock.
-#[doc(hidden)]
 pub const CLOCK_STEPS: u32 = 23;
 
 /// From this level on, services may choose their host by position, servers may run once per machine or follow a
 /// service, and the planner revises placements.
-#[doc(hidden)]
 pub const REPLICAS: u32 = 24;
 
 /// From this level on, the state has a key-value store, and tokens may have the role `keys:PREFIX`.
-#[doc(hidden)]
 pub const KEYS: u32 = 25;
 
 /// From this level on, templates may read the cluster, and timer runs can be stopped and delayed at random.
-#[doc(hidden)]
 pub const TEMPLATE_INPUTS: u32 = 26;
 
 /// From this level on, the state has receivers and their notifications.
-#[doc(hidden)]
 pub const NOTIFICATIONS: u32 = 27;
 
 /// From this level on, the state tells a rebooted machine from a clone, a machine's session can change its TTL, the
 /// limits of the key history are a policy, and nodes report slow and stalled disks.
-#[doc(hidden)]
 pub const ENDURANCE: u32 = 28;
 
 /// From this level on, the state records every lasting problem, a tolerated miss of a health check, and the stops of a
 /// prune. Receivers may use a proxy, and templates may wait for changes to settle.
-#[doc(hidden)]
 pub const PROBLEMS: u32 = 28;
 
 /// From this level on, followers are checked, a promotion has a lag limit and excludes diverged instances, and a
@@ -188,12 +179,10 @@ pub const PROBLEMS: u32 = 28;
 pub(crate) const WATCHED_REPLICAS: u32 = 28;
 
 /// From this level on, a server may be a systemd unit.
-#[doc(hidden)]
 pub const UNITS: u32 = 28;
 
 /// From this level on, key writes through the HTTP API are audited, and revoking a token ends the key rights of the
 /// config versions that it published.
-#[doc(hidden)]
 pub const AUDITED_KEYS: u32 = 28;
 
 /// From this level on, a key lease belongs to its token and may last longer than a day, tokens that hold little have a
@@ -202,7 +191,6 @@ pub(crate) const KEY_OWNERS: u32 = 28;
 
 /// From this level on, agents report disks that are mounted without the lease, a spec may leave its timeouts to its
 /// unit, and the state records why a paused server has stopped.
-#[doc(hidden)]
 pub const SHARED_HOSTS: u32 = 29;
 
 /// From this level on, the state records and announces each loss of the quorum.
@@ -215,22 +203,18 @@ pub(crate) const EARLIER_VERSIONS: u32 = 29;
 pub(crate) const ADDRESS_PREFIXES: u32 = 29;
 
 /// From this level on, a server without a failure limit is reported as failed while it is retried.
-#[doc(hidden)]
 pub const RETRIES: u32 = 30;
 
 /// From this level on, a server starts again on a machine that cannot release its mounts.
 pub(crate) const HELD_MOUNTS: u32 = 30;
 
 /// From this level on, the state records each run of a fence hook, and assigns nothing to its machine meanwhile.
-#[doc(hidden)]
 pub const FENCE_RUNS: u32 = 30;
 
 /// From this level on, a server may have a preference check.
-#[doc(hidden)]
 pub const PREFERENCES: u32 = 30;
 
 /// From this level on, agents report where they keep their config sets.
-#[doc(hidden)]
 pub const SET_PLACES: u32 = 30;
 
 /// From this level on, a write of keys may be fenced by a lease.
@@ -246,7 +230,6 @@ pub(crate) const CLIENT_SHARES: u32 = 30;
 pub(crate) const JOIN_TOKEN_CREATORS: u32 = 30;
 
 /// From this level on, a node can hold an idle agent's long polls for a minute.
-#[doc(hidden)]
 pub const IDLE_POLLS: u32 = 30;
 
 /// From this level on, the next machine of a companion probes its addresses while the service moves there.
@@ -254,10 +237,8 @@ pub(crate) const EARLY_PROBES: u32 = 30;
 
 /// From this level on, a disk has one user, only a proof frees what outlives its processes, and the leader has a
 /// connected machine reset if its storage is dead.
-#[doc(hidden)]
 pub const PROOFS: u32 = 31;
 
 /// From this level on, every cluster has the defaults that keep secrets private, count each attempt of a job, and keep
 /// what a recovery needs.
-#[doc(hidden)]
 pub const SAFE_DEFAULTS: u32 = 31;

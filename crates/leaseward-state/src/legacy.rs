@@ -5,7 +5,6 @@
 mod config_hook;
 pub(crate) mod error_text;
 pub(crate) mod markers;
-mod methods;
 mod server_hook;
 mod server_options;
 pub(crate) mod withheld;

@@ -1,9 +1,5 @@
 //! The limits of the replicated state, each with its unit and reason.
 
-mod legacy;
-
-#[doc(hidden)]
-pub use self::legacy::*;
 pub(crate) mod keys;
 
 /// Longest name of an object, in bytes: it must fit a file name together with our own suffixes.

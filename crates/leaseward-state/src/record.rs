@@ -35,9 +35,6 @@ use crate::timer::{HistoryEntry, Timer, Worker};
 use crate::tls::{Enrolment, TlsState};
 use crate::token::{ClusterMillis, Generation, RequestKey, Revision, SessionId, UnixMillis};
 
-#[doc(hidden)]
-pub use self::{InconsistentState as NotWhole, StoredReply as Answer};
-
 /// The name of a record. The variants are stored by position, and frozen: new tables use `Doc`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RecordKey {
@@ -90,7 +87,6 @@ pub enum RecordKey {
     /// The label sources of a machine with overrides.
     Labels(MachineName),
     /// A document, by its table and its encoded key.
-    #[doc(hidden)]
     Doc(Box<str>, Box<[u8]>),
 }
 
@@ -150,7 +146,6 @@ pub enum Record {
     /// The label sources of a machine with overrides.
     Labels(Arc<LabelSources>),
     /// A document.
-    #[doc(hidden)]
     Doc(RawDoc),
 }
 

@@ -4,7 +4,6 @@
 //! Invariant: a rule can be disabled only in a test build, and only on the calling thread.
 
 /// A safety rule of a capability.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SafetyRule {

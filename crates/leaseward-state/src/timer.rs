@@ -162,7 +162,6 @@ pub struct AttemptResult {
 
 impl AttemptResult {
     /// Returns the result of an attempt that its worker gives back without having started it.
-    #[doc(hidden)]
     #[must_use]
     pub fn not_started() -> Self {
         Outcome::Interrupted.into()

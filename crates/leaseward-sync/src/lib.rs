@@ -24,7 +24,6 @@ mod fs;
 #[cfg(feature = "fuzzing")]
 mod fuzzing;
 mod install;
-mod legacy;
 pub mod limits;
 pub mod member;
 mod origin;
@@ -42,8 +41,6 @@ mod work_files;
 pub use error::Space;
 pub use error::{Error, Result};
 pub use format::encoded_manifest::EncodedManifest;
-#[doc(hidden)]
-pub use format::encoded_manifest::EncodedManifest as Spelled;
 pub use format::tables::{DigestMap, DigestSet};
 pub use fs::owner::{Owner, Owners};
 pub use fs::xattr::{copy_xattrs, write_xattrs};
@@ -85,19 +82,3 @@ pub fn empty_tree() -> Digest {
 pub fn digest_of(bytes: &[u8]) -> Digest {
     Digest(*blake3::hash(bytes).as_bytes())
 }
-
-// Released paths of modules that live elsewhere.
-#[doc(hidden)]
-pub use format::delta;
-#[doc(hidden)]
-pub use format::frame;
-#[doc(hidden)]
-pub use format::manifest;
-#[doc(hidden)]
-pub use format::patch;
-#[doc(hidden)]
-pub use format::secret;
-#[doc(hidden)]
-pub use member::backoff as pace;
-#[doc(hidden)]
-pub use member::template;

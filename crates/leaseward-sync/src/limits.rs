@@ -1,9 +1,5 @@
 //! The limits and timing constants of config sync, with their units and reasons.
 
-mod legacy;
-
-#[doc(hidden)]
-pub use self::legacy::*;
 use std::time::Duration;
 
 /// How often a thread that waits for a blob checks whether the blob is still needed.

@@ -106,7 +106,6 @@ pub(crate) fn next_step(
 ///
 /// # Errors
 /// Why it has to wait.
-#[doc(hidden)]
 pub fn next_host(state: &State, name: &ServiceName, service: &Service) -> Result<ServerName, String> {
     choose_next(state, name, service).map(|(_, host)| host)
 }

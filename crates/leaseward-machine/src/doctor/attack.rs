@@ -71,9 +71,6 @@ pub enum ProcessAction {
     Kill,
 }
 
-#[doc(hidden)]
-pub use ProcessAction as Deed;
-
 /// An additional condition under which an attack runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExtraCondition {
@@ -92,9 +89,6 @@ pub enum ExtraCondition {
     /// The machine sleeps while the deadline passes.
     Suspend,
 }
-
-#[doc(hidden)]
-pub use ExtraCondition as Beside;
 
 /// One attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -27,9 +27,6 @@ use crate::limits::{
 use crate::os::clock::BootInstant;
 use crate::os::watchdog::{self, WatchdogInfo};
 
-#[doc(hidden)]
-pub use inspect as look;
-
 /// Checks this machine. Blocks for at most a few seconds on a slow disk. Writes a few files in `data`, and removes
 /// them. `watchdog` is the device that an agent would use.
 #[must_use]

@@ -31,7 +31,6 @@ impl Supervisor {
     ///
     /// # Errors
     /// Why the check failed, with the end of its output.
-    #[doc(hidden)]
     pub async fn check_standby(&self, order: &StandbyOrder) -> Result<(), String> {
         self.run_check(CheckKind::Standby, order).await
     }

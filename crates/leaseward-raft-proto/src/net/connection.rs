@@ -140,7 +140,6 @@ impl Connection {
     }
 
     /// As [`Connection::open_with`], and measures `path` from the first packet on.
-    #[doc(hidden)]
     pub fn open_on<'a>(
         connector: &'a Connector,
         address: &'a str,
@@ -279,21 +278,18 @@ impl Connection {
     }
 
     /// Returns the size of the response that is arriving, or else of the last one.
-    #[doc(hidden)]
     #[must_use]
     pub fn last_response_bytes(&self) -> usize {
         self.shared.observed.last_frame_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the feature level that the other side can read, once it has responded to [`RpcRequest::Status`].
-    #[doc(hidden)]
     #[must_use]
     pub fn feature_level(&self) -> Option<u32> {
         self.shared.observed.feature_level.get().copied()
     }
 
     /// Returns what is known of the network between both ends.
-    #[doc(hidden)]
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.shared.path

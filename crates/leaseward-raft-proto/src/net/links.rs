@@ -74,12 +74,10 @@ impl Links {
         Self::with(transport.into(), cluster, node, instance)
     }
 
-    #[doc(hidden)]
     pub fn with(connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
         Self::on(Executors::default(), connector, cluster, node, instance)
     }
 
-    #[doc(hidden)]
     pub fn on(executors: Executors, connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
         let shared = Shared {
             connector,
@@ -95,14 +93,12 @@ impl Links {
         Self { shared: Arc::new(shared) }
     }
 
-    #[doc(hidden)]
     pub fn connector(&self) -> &Connector {
         &self.shared.connector
     }
 
     /// Watches the latest refusal by a node of another cluster or generation, if TLS has verified that node. It holds
     /// the address that was called, and the reason.
-    #[doc(hidden)]
     #[must_use]
     pub fn verified_refusals(&self) -> watch::Receiver<(String, String)> {
         let mut refusals = self.shared.refusals.subscribe();
@@ -111,7 +107,6 @@ impl Links {
     }
 
     /// Connects to this node at `address` for the next few seconds, whatever address callers give.
-    #[doc(hidden)]
     pub fn redirect(&self, node: NodeId, address: String) {
         let until = Instant::now() + ADDRESS_ANNOUNCE_INTERVAL * 5;
         self.shared.announced.lock().expect("lock is not poisoned").insert(node, (address, until));
@@ -139,7 +134,6 @@ impl Links {
     }
 
     /// Starts to open the control connection to a node, unless it is open.
-    #[doc(hidden)]
     pub fn keep_open(&self, node: NodeId, address: &str) {
         self.opening(node, address, CONTROL).ok();
     }
@@ -202,28 +196,24 @@ impl Links {
     }
 
     /// Returns the last known round trip to a node.
-    #[doc(hidden)]
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Duration {
         self.links().get(&(node, CONTROL)).map(|link| link.path().round_trip()).unwrap_or_default()
     }
 
     /// Returns the nodes that respond to pings now, with their round trips.
-    #[doc(hidden)]
     #[must_use]
     pub fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
         responsive(&self.links()).collect()
     }
 
     /// Returns the longest of those round trips.
-    #[doc(hidden)]
     #[must_use]
     pub fn longest_round_trip(&self) -> Duration {
         responsive(&self.links()).map(|(_, round_trip)| round_trip).max().unwrap_or_default()
     }
 
     /// Returns the bytes that the current bulk connections have sent.
-    #[doc(hidden)]
     #[must_use]
     pub fn bulk_bytes_sent(&self) -> u64 {
         let links = self.links();
@@ -243,7 +233,6 @@ impl Links {
     }
 
     /// Closes all connections, and refuses to open new ones.
-    #[doc(hidden)]
     pub fn shut_down(&self) {
         self.shared.opened.close();
         self.links().values().for_each(|link| link.close());
@@ -272,7 +261,6 @@ impl Links {
     }
 
     /// As [`Self::call`], and sets `is_sent` once the node may receive the request.
-    #[doc(hidden)]
     pub async fn call_noting_send(
         &self,
         node: NodeId,

@@ -63,7 +63,6 @@ pub trait Serve: Send + Sync + 'static {
     }
 
     /// Returns the node's runtimes.
-    #[doc(hidden)]
     fn executors(&self) -> Executors {
         Executors::default()
     }

@@ -30,7 +30,6 @@ pub async fn blocking<T: Send + 'static>(
 ///
 /// # Errors
 /// If no thread can be started, or `work` panicked.
-#[doc(hidden)]
 pub async fn detached<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<T> {
     #[cfg(feature = "simulation")]
     if crate::runtime::simulation::host().is_some() {
@@ -46,7 +45,6 @@ pub async fn detached<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + 
 
 /// Runs `work`, which may block, in the calling task. The other tasks of a multi-threaded runtime move to another
 /// thread meanwhile. Do not call it in a `LocalSet`.
-#[doc(hidden)]
 #[expect(clippy::disallowed_methods, reason = "a stalled disk must not block the other tasks")]
 pub fn may_block<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {

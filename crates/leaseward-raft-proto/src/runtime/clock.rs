@@ -10,8 +10,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustix::time::{ClockId, clock_gettime};
 
 pub use super::clock_kind::ClockKind;
-#[doc(hidden)]
-pub use ClockKind as Which;
 
 /// A moment on both clocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -8,7 +8,6 @@ mod real;
 use std::io;
 
 pub use real::RealDisk;
-#[doc(hidden)]
 pub use real::sync_names;
 
 /// A directory with files.

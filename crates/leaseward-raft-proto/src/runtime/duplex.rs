@@ -9,7 +9,6 @@ pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// A stream that may know how its sending goes.
-#[doc(hidden)]
 pub trait Socket: Duplex {
     /// Returns the state of the sending side, if the stream is connected and has one.
     fn send_state(&self) -> Option<SendState> {

@@ -33,7 +33,6 @@ pub trait Host: Send + Sync {
     fn connect(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Duplex>>>;
 
     /// As [`Host::connect`], with a stream that reports how its sending goes.
-    #[doc(hidden)]
     fn connect_socket(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Socket>>> {
         let stream = self.connect(address);
         Box::pin(async { Ok(Box::new(stream.await?) as Box<dyn Socket>) })
@@ -94,7 +93,6 @@ impl Drop for Entered {
 }
 
 /// Returns the host that this thread has entered.
-#[doc(hidden)]
 pub fn host() -> Option<Arc<dyn Host>> {
     HOST.with(|current| current.borrow().clone())
 }

@@ -151,7 +151,6 @@ impl Credentials {
     ///
     /// # Errors
     /// If the handshake fails.
-    #[doc(hidden)]
     pub async fn accept_http2<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<server::TlsStream<S>> {
         let mut config = ServerConfig::clone(&self.api);
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

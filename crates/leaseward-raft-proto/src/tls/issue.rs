@@ -72,7 +72,6 @@ impl Key {
 /// A CA with its private key.
 pub struct Signer {
     authority: Authority,
-    #[doc(hidden)]
     pub key: Key,
 }
 
@@ -111,7 +110,6 @@ impl Signer {
         Ok(signer)
     }
 
-    #[doc(hidden)]
     pub fn new(authority: Authority, key: &[u8]) -> Result<Self, TlsError> {
         let key = Key::from_pem(key)?;
         if key_id(&authority.certificate) != Some(sha256(&key.public())) {
@@ -158,7 +156,6 @@ impl Signer {
     }
 
     /// Has `old` certify this CA, so that clients that trust only `old` accept its certificates.
-    #[doc(hidden)]
     pub fn succeeding(mut self, old: &Self) -> Result<Self, TlsError> {
         let bridge = old.certify(&self)?;
         let chain = &mut self.authority.chain;

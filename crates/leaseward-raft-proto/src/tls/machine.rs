@@ -105,7 +105,6 @@ impl Tls {
 }
 
 /// Returns whether a certificate is from an earlier CA, or in the last third of its lifetime.
-#[doc(hidden)]
 pub fn is_due(trust: &Trust, status: &CertificateStatus, now_ms: u64) -> bool {
     let left = status.expires.0.saturating_sub(now_ms);
     trust.current.as_ref().is_some_and(|current| status.issuer != Some(current.id) || left < trust.lifetime_ms / 3)

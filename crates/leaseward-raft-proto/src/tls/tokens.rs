@@ -68,7 +68,6 @@ impl Bearer {
     }
 
     /// Returns the token as the state machine checks it.
-    #[doc(hidden)]
     #[must_use]
     pub fn credential(&self) -> Credential {
         Credential::Token(Digest(*self.hash.as_bytes()))

@@ -21,11 +21,9 @@ openraft::declare_raft_types!(
 );
 
 /// openraft's consensus core.
-#[doc(hidden)]
 pub type Raft = openraft::Raft<TypeConfig>;
 
 /// The metrics that the core publishes.
-#[doc(hidden)]
 pub type Metrics = openraft::RaftMetrics<NodeId, NodeInfo>;
 
 /// Tokio, with a source of randomness that a simulation may seed.

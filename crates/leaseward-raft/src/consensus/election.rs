@@ -34,9 +34,6 @@ use crate::settings::Timing;
 use crate::stored::{LogPosition, Membership, Vote};
 use crate::types::{Metrics, NodeId, Raft};
 
-#[doc(hidden)]
-pub use LeaderContact as Heard;
-
 /// The timeout of a pre-vote, unless the election timeout is longer.
 const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
 

@@ -25,9 +25,6 @@ use crate::net::wire::LeaderAckAges;
 use crate::runtime::clock::{GrantClock, KernelClock, Reading};
 use crate::stored::{Entry, Payload};
 
-#[doc(hidden)]
-pub use self::{AckTimes as Words, LastLeaderAck as LastWord};
-
 /// The last acknowledgement time of each session: tracked individually for some, and as one value for the rest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AckTimes {

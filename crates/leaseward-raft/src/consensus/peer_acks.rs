@@ -27,9 +27,6 @@ use crate::limits::{IN_TRANSIT_MAX, PEER_ACKS_BYTES_MAX, PEER_PING_INTERVAL, SIL
 use crate::storage::identity::write_durably;
 use crate::types::{NodeId, Raft};
 
-#[doc(hidden)]
-pub use self::{PeerTracker as Memory, StoredPeerAcks as Remembered};
-
 const PEER_ACKS: Kind = Kind { name: "recall", code: 0x11, version: 1, max: PEER_ACKS_BYTES_MAX };
 
 /// The file in the data directory.

@@ -33,8 +33,6 @@ use crate::stored::{LogPosition, StoredMembership};
 use crate::types::{Batch, BatchReplies, NodeId, NodeInfo, SnapshotFile, TypeConfig};
 
 pub use crate::consensus::published::Published;
-#[doc(hidden)]
-pub use StateMachine as Machine;
 
 type Failure = StorageError<NodeId>;
 type RaftEntry = openraft::Entry<TypeConfig>;

@@ -65,7 +65,6 @@ impl Replica {
     }
 
     /// Returns the check from [`Replica::check_publications`], which can also examine versions.
-    #[doc(hidden)]
     #[must_use]
     pub fn publish_check(&self) -> Option<Arc<dyn PublishCheck>> {
         self.parts.content.publish_check()?.upgrade()

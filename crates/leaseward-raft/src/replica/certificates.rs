@@ -39,7 +39,6 @@ impl Replica {
     }
 
     /// Has this node's certificate cover a further host name or IP address, until the node stops.
-    #[doc(hidden)]
     pub fn certify_host(&self, host: String) {
         self.parts.certificates.add_hosts([host]);
     }
@@ -66,7 +65,6 @@ impl Replica {
     }
 
     /// Like [`Replica::init_ca`], unless the credential is no longer valid when the CA is committed.
-    #[doc(hidden)]
     pub fn init_ca_with(
         &self,
         ca: Signer,

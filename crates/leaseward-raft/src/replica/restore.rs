@@ -30,7 +30,6 @@ use crate::stored::{LogPosition, Membership, StoredMembership};
 use crate::types::{NodeId, NodeInfo, VotingEligibility};
 
 pub use self::stopped::{StoppedNode, Transition};
-#[doc(hidden)]
 pub use self::unfinished::{RESTORED_CA, Unfinished, check_finished, leave_generation};
 
 /// The ID of a cluster's first node.

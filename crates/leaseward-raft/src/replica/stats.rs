@@ -8,7 +8,6 @@ use crate::replica::Replica;
 
 impl Replica {
     /// Returns this node's histograms. Hidden, because the metrics library is not part of the stable API.
-    #[doc(hidden)]
     #[must_use]
     pub fn histograms(&self) -> [Histogram; 5] {
         let times = self.parts.view.core().map(|core| (core.batcher.times.clone(), core.sessions.times().clone()));
@@ -18,32 +17,27 @@ impl Replica {
     }
 
     /// Returns the metrics that other listeners add to this node's page.
-    #[doc(hidden)]
     #[must_use]
     pub fn registry(&self) -> &Registry {
         &self.parts.registry
     }
 
     /// Replaces the results of this node's local checks, which its peers request.
-    #[doc(hidden)]
     pub fn set_problems(&self, problems: Vec<Problem>) {
         self.parts.health.reported().problems = Some(problems);
     }
 
     /// Replaces the report on this node's scheduled backups, which its peers request.
-    #[doc(hidden)]
     pub fn set_backups(&self, report: BackupReport) {
         self.parts.health.reported().backups = Some(report);
     }
 
     /// Replaces the list of the etcd port's limits that are nearly reached, which its peers request.
-    #[doc(hidden)]
     pub fn set_etcd_limits(&self, limits: Vec<String>) {
         self.parts.health.reported().etcd_limits = limits;
     }
 
     /// Returns why this node is quarantined, removed or otherwise out of service.
-    #[doc(hidden)]
     #[must_use]
     pub fn out_of_service(&self) -> Option<String> {
         self.parts.health.quarantined()
@@ -51,7 +45,6 @@ impl Replica {
 
     /// Returns the names, or else the addresses, of the nodes that still call this one with an earlier generation's
     /// data.
-    #[doc(hidden)]
     #[must_use]
     pub fn earlier_callers(&self) -> Vec<String> {
         let (mut callers, nodes) = (self.parts.health.earlier_callers.recent(), self.parts.view.membership().nodes);
@@ -61,7 +54,6 @@ impl Replica {
     }
 
     /// Returns what only this node can know of its health.
-    #[doc(hidden)]
     #[must_use]
     pub fn local_health(&self) -> NodeHealth {
         self.parts.health.local()

@@ -66,7 +66,6 @@ impl Survivor {
     }
 
     /// Returns the ID of the later generation that superseded the node, if any.
-    #[doc(hidden)]
     #[must_use]
     pub fn superseded_by(&self) -> Option<u128> {
         self.superseded_by

@@ -19,7 +19,6 @@ struct Unopened {
 }
 
 /// Refuses callers until the future is dropped. `code` is [`Code::NodeOpening`] or [`Code::NodeFailed`].
-#[doc(hidden)]
 pub async fn refuse_peers(listener: Listener, tls: Tls, code: Code, why: String) {
     listener::run(listener, Arc::new(Unopened { code, why, tls })).await;
 }

@@ -15,6 +15,3 @@ pub(crate) use format::read_entry;
 pub use format::{Record, RecordKind};
 pub use segments::{EntryLocation, Recovered, Wal, WalError, WalIdentity};
 pub use writer::{Writer, WriterStats};
-
-#[doc(hidden)]
-pub use EntryLocation as Place;

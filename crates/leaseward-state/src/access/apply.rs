@@ -60,7 +60,6 @@ impl State {
     }
 
     /// Returns `roles` and the token's key roles as text. Those imply `viewer`, which is then left out.
-    #[doc(hidden)]
     #[must_use]
     pub fn role_names(&self, token: &TokenName, roles: &[Role]) -> Vec<String> {
         let key_roles = self.access.keys.get(token).map(|roles| roles.names()).unwrap_or_default();
@@ -70,7 +69,6 @@ impl State {
 
     /// Returns whether secrets are hidden from roles below `operator`, and from other local users. That is always so,
     /// except in some clusters of earlier releases until their upgrade is finished.
-    #[doc(hidden)]
     #[must_use]
     pub fn restricts_reads(&self) -> bool {
         // A node without a feature level has not learned its cluster's yet.

@@ -311,7 +311,6 @@ fn check_programs(state: &State) -> Result<(), String> {
 
 impl Command {
     /// Returns the policies and pins in this command, except those of sets that it also removes.
-    #[doc(hidden)]
     #[must_use]
     pub fn set_changes(&self) -> Vec<&Self> {
         match self {

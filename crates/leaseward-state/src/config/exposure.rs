@@ -65,21 +65,18 @@ impl Manifest {
     }
 
     /// Returns whether any path is private.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_private_paths(&self) -> bool {
         self.entries.iter().any(|entry| entry.node.is_private() || repository_of(&entry.path).is_some())
     }
 
     /// Returns whether the version has files, and all of them are private.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_all_private(&self) -> bool {
         files(self).next().is_some() && files(self).all(|path| self.is_private(path))
     }
 
     /// Returns the first file in an overlay directory.
-    #[doc(hidden)]
     #[must_use]
     pub fn overlay_file(&self) -> Option<&str> {
         let first = self.entries.partition_point(|entry| entry.path.as_str() < "@");

@@ -37,7 +37,6 @@ impl State {
     }
 
     /// Returns the added settings of a set, unless all have their defaults.
-    #[doc(hidden)]
     #[must_use]
     pub fn set_extension(&self, name: &SetName) -> Option<&SetExtension> {
         self.config.extensions.get(name).map(Arc::as_ref)

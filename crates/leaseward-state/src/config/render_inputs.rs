@@ -12,9 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::spec::{Layout, SetSpec};
 use crate::token::SessionId;
 
-#[doc(hidden)]
-pub use self::{RenderInputs as Terms, ReportContext as SaidUnder, StaleReason as Stale};
-
 /// The inputs with which a member rendered and scanned its files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenderInputs {

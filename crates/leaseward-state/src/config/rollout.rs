@@ -10,9 +10,6 @@ use super::spec::SetSpec;
 use crate::name::MachineName;
 use crate::token::{Revision, UnixMillis};
 
-#[doc(hidden)]
-pub use RolloutAction as Steer;
-
 /// The stepwise release of a new version to the members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {

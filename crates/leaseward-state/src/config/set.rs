@@ -110,7 +110,6 @@ impl ConfigSet {
     }
 
     /// Describes the machines to which a new policy could give files that they cannot get now.
-    #[doc(hidden)]
     #[must_use]
     pub fn members_added_by(&self, next: &SetSpec) -> Option<String> {
         self.spec.members_added_by(next).filter(|_| self.head > 0)

@@ -39,7 +39,6 @@ enum Ownership {
 
 impl State {
     /// Returns the keys that a token reaches. The caller checks its secret and its expiry.
-    #[doc(hidden)]
     #[must_use]
     pub fn key_access(&self, token: &TokenName) -> KeyAccess<'_> {
         let entry = self.access().tokens.get_key_value(token);
@@ -53,7 +52,6 @@ impl State {
     }
 
     /// Returns the keys that a principal reaches with its token. Without a token, there are none.
-    #[doc(hidden)]
     #[must_use]
     pub fn key_access_of(&self, principal: &Principal) -> KeyAccess<'_> {
         let none = KeyAccess { state: self, token: None, is_operator: false, writable: &[], read_only: &[] };

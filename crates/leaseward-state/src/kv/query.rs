@@ -102,7 +102,6 @@ pub struct KvUsage {
 
 impl State {
     /// Returns the key-value store.
-    #[doc(hidden)]
     #[must_use]
     pub fn kv(&self) -> &KvStore {
         &self.kv

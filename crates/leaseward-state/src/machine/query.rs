@@ -32,7 +32,6 @@ impl State {
     ///
     /// # Errors
     /// [`Refusal::InUse`], which names the servers.
-    #[doc(hidden)]
     pub fn check_vacant(&self, name: &str) -> Result<(), Refusal> {
         let assigned = self.servers().filter(|(_, it)| it.assignment().is_some_and(|at| at.machine.as_str() == name));
         let servers: Vec<_> = assigned.map(|(server, _)| format!("server/{server}")).collect();
@@ -44,20 +43,17 @@ impl State {
     }
 
     /// Returns the running and the failed drains.
-    #[doc(hidden)]
     pub fn drains(&self) -> impl Iterator<Item = (&MachineName, &DrainProgress)> {
         self.machines.drains.iter().map(|(name, found)| (name, &**found))
     }
 
     /// Returns a machine's running or failed drain. A drain without a deadline has no such record.
-    #[doc(hidden)]
     #[must_use]
     pub fn drain(&self, name: &MachineName) -> Option<&DrainProgress> {
         self.machines.drains.get(name).map(Arc::as_ref)
     }
 
     /// Returns the first outcome of a machine's drains after a revision, with the entry that recorded it.
-    #[doc(hidden)]
     #[must_use]
     pub fn drain_outcome(&self, name: &MachineName, after: Revision) -> Option<(Revision, &DrainOutcome)> {
         let ((machine, ended), outcome) = self.machines.drain_outcomes.range((name.clone(), after)..).next()?;
@@ -97,7 +93,6 @@ impl State {
     }
 
     /// Describes the faults of a machine's disks, if it has reported any.
-    #[doc(hidden)]
     #[must_use]
     pub fn disk_fault(&self, machine: &MachineName) -> Option<String> {
         let faults = self.machines.disks.get(machine)?.faults.iter().map(|(path, fault)| match fault {

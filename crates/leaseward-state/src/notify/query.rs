@@ -28,34 +28,29 @@ pub struct Delivery {
 
 impl State {
     /// Returns the receivers, by name.
-    #[doc(hidden)]
     pub fn receivers(&self) -> impl Iterator<Item = (&ReceiverName, &Receiver)> {
         self.receivers.all.iter().map(|(name, receiver)| (name, &**receiver))
     }
 
     /// Returns the status of a receiver.
-    #[doc(hidden)]
     #[must_use]
     pub fn receiver(&self, name: &ReceiverName) -> Option<&Receiver> {
         self.receivers.all.get(name).map(|receiver| &**receiver)
     }
 
     /// Returns the spec of a receiver, which only an administrator may see.
-    #[doc(hidden)]
     #[must_use]
     pub fn receiver_spec(&self, name: &ReceiverName) -> Option<&Arc<ReceiverSpec>> {
         self.receivers.specs.get(name)
     }
 
     /// Returns the oldest notification in a receiver's backlog.
-    #[doc(hidden)]
     #[must_use]
     pub fn next_delivery(&self, name: &ReceiverName) -> Option<Delivery> {
         delivery_after(self, name, 0)
     }
 
     /// Returns the problems of one kind that were announced and have not ended.
-    #[doc(hidden)]
     pub fn ongoing_problems(&self, kind: EventKind) -> impl Iterator<Item = &Notification> {
         announced_problems(self).filter(move |notification| notification.kind == kind)
     }

@@ -29,14 +29,12 @@ impl State {
     }
 
     /// Returns a server with the state's own copy of its name.
-    #[doc(hidden)]
     #[must_use]
     pub fn named_server(&self, name: &ServerName) -> Option<(&ServerName, &Server)> {
         self.servers.all.get_key_value(name).map(|(name, found)| (name, &**found))
     }
 
     /// Returns the added settings of a server, unless all have their defaults.
-    #[doc(hidden)]
     #[must_use]
     pub fn server_extension(&self, name: &ServerName) -> Option<&ServerExtension> {
         self.servers.extensions.get(name).map(Arc::as_ref)
@@ -71,7 +69,6 @@ impl State {
     }
 
     /// Returns the service that a server runs with, by its own `with` or that of its group.
-    #[doc(hidden)]
     #[must_use]
     pub fn companion_of(&self, name: &ServerName) -> Option<&ServiceName> {
         if self.servers.relations.companions.is_empty() {
@@ -82,7 +79,6 @@ impl State {
     }
 
     /// Returns the servers that run with a service, including the members of their groups.
-    #[doc(hidden)]
     #[must_use]
     pub fn companions(&self, service: &ServiceName) -> Vec<(&ServerName, &Server)> {
         let relations = &self.servers.relations;

@@ -23,7 +23,6 @@ impl DocRow for DeactivationHold {
 
 impl State {
     /// Returns the machine on which a service is active and is to stay. Its companions may run only there.
-    #[doc(hidden)]
     #[must_use]
     pub fn active_machine(&self, name: &ServiceName) -> Option<&MachineName> {
         let is_early = SafetyRule::CompanionStart.is_disabled();
@@ -35,7 +34,6 @@ impl State {
     }
 
     /// Returns a companion that must stop first, if the service is due to be deactivated.
-    #[doc(hidden)]
     #[must_use]
     pub fn deactivation_blocker(&self, name: &ServiceName) -> Option<&ServerName> {
         self.activation(name)?.ending.as_ref().filter(|_| !SafetyRule::CompanionStop.is_disabled())?;

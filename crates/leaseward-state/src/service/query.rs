@@ -22,7 +22,6 @@ impl State {
     }
 
     /// Returns the added settings of a service, unless all have their defaults.
-    #[doc(hidden)]
     #[must_use]
     pub fn service_extension(&self, name: &ServiceName) -> Option<&ServiceExtension> {
         self.services.extensions.get(name).map(Arc::as_ref)
@@ -44,7 +43,6 @@ impl State {
     }
 
     /// Returns the hosts that a service has killed, if it is halted for that.
-    #[doc(hidden)]
     #[must_use]
     pub fn service_halt(&self, name: &ServiceName) -> Option<&[ServerName]> {
         let guard = self.services.guards.get(name).filter(|guard| guard.halts(self.feature_level()))?;

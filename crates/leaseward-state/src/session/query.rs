@@ -31,7 +31,6 @@ impl State {
     }
 
     /// Returns whether a session must not be renewed: its token was revoked, or it is from before a restore.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_session_revoked(&self, id: SessionId) -> bool {
         matches!(self.opener(id), Some(Principal::RevokedToken(_))) || self.kv.is_restored(id)

@@ -53,7 +53,6 @@ pub(super) fn count_move(state: &mut State, name: &ServerName) {
 
 impl State {
     /// Returns how often in a row a server's preference check has moved it, if that counts as flapping.
-    #[doc(hidden)]
     #[must_use]
     pub fn preference_flaps(&self, name: &ServerName) -> Option<u32> {
         let preference = self.standbys.preferences.get(name)?;
@@ -61,7 +60,6 @@ impl State {
     }
 
     /// Returns whether a server must stay on its machine for now, because its preference check flaps.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_held_for_flapping(&self, name: &ServerName) -> bool {
         self.standbys.preferences.get(name).is_some_and(|preference| self.elapsed() < preference.hold_end())

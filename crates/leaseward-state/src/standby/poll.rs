@@ -81,7 +81,6 @@ impl Respond for PreferencePoll {
 
 impl State {
     /// Returns the standby checks that a machine should run.
-    #[doc(hidden)]
     #[must_use]
     pub fn standby_orders(&self, machine: &MachineName) -> Vec<StandbyOrder> {
         check_orders(self, CheckKind::Standby, machine)

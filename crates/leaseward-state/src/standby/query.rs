@@ -63,20 +63,17 @@ pub fn check_result<'a>(
 
 impl State {
     /// Returns the result of a server's standby check on a machine; `None` if the machine should not run it.
-    #[doc(hidden)]
     #[must_use]
     pub fn standby(&self, server: &ServerName, machine: &MachineName) -> Option<Standby<'_>> {
         check_result(self, CheckKind::Standby, server, machine)
     }
 
     /// Returns the servers that have a standby check.
-    #[doc(hidden)]
     pub fn standby_checked(&self) -> impl Iterator<Item = &ServerName> {
         self.standbys.checks.keys()
     }
 
     /// Returns the cluster time until the next check's first results are due, or a stage of its flapping ends.
-    #[doc(hidden)]
     #[must_use]
     pub fn standby_wait(&self) -> Option<Duration> {
         let preferences = self.standbys.preferences.values().map(|preference| &preference.status);

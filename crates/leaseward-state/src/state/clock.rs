@@ -77,7 +77,6 @@ impl State {
     }
 
     /// Returns by how many milliseconds the stamps have outrun cluster time from one revision to a later one.
-    #[doc(hidden)]
     #[must_use]
     pub fn stepped_ms(&self, from: Revision, to: Revision) -> i64 {
         let later = self.clock.steps.iter().rev().take_while(|(revision, _)| *revision > from);
@@ -85,14 +84,12 @@ impl State {
     }
 
     /// Returns the cluster time from the entry with this stamp and revision to the last applied one.
-    #[doc(hidden)]
     #[must_use]
     pub fn age_ms(&self, at: UnixMillis, revision: Revision) -> u64 {
         self.now.0.saturating_sub(at.0.saturating_add_signed(self.stepped_ms(revision, self.revision)))
     }
 
     /// Returns whether a deadline is pending, or a failure or a placement is recent enough to count.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_running_periods(&self) -> bool {
         let (policy, since) = (self.policy(), self.now.0.saturating_sub(self.failure_window_ms()));

@@ -26,21 +26,18 @@ impl State {
     }
 
     /// Returns the added settings of a timer, unless all have their defaults.
-    #[doc(hidden)]
     #[must_use]
     pub fn timer_extension(&self, name: &TimerName) -> Option<&TimerExtension> {
         self.timers.extensions.get(name).map(Arc::as_ref)
     }
 
     /// Returns the changes of a timer that the leader has not processed yet.
-    #[doc(hidden)]
     #[must_use]
     pub fn schedule_change(&self, name: &TimerName) -> Option<&ScheduleChange> {
         self.timers.changes.get(name).map(Arc::as_ref)
     }
 
     /// Returns the random delay of a timer's next scheduled run. It follows from the state, so a new leader keeps it.
-    #[doc(hidden)]
     #[must_use]
     pub fn timer_delay_ms(&self, name: &TimerName, timer: &Timer) -> u64 {
         let (Some(added), Some(next)) = (self.timer_extension(name), timer.next) else { return 0 };
@@ -65,7 +62,6 @@ impl State {
     }
 
     /// Returns whether an operator stopped a run during this attempt, or while the run waited to repeat it.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_attempt_stopped(&self, name: &TimerName, token: FencingToken) -> bool {
         self.timers.stops.get(name).is_some_and(|stopped| stopped.attempts.contains(&token))

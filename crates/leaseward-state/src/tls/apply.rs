@@ -47,7 +47,6 @@ impl State {
     }
 
     /// Returns the access token that created a join token, if that is known.
-    #[doc(hidden)]
     #[must_use]
     pub fn join_token_creator(&self, name: &TokenName) -> Option<&TokenName> {
         self.tls.origins.get(name)?.creator.as_ref()

@@ -13,28 +13,24 @@ const FILESYSTEM_AGENT: &str = ":Filesystem";
 
 impl ServerSpec {
     /// Returns the mounts of exclusive disks: those in `mounts`, and that of an OCF `Filesystem` resource.
-    #[doc(hidden)]
     #[must_use]
     pub fn disks(&self) -> Vec<Mount> {
         self.mounts.iter().cloned().chain(self.ocf_mount()).filter(is_exclusive_disk).collect()
     }
 
     /// Returns whether the server mounts any file system, in any way.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_mounts(&self) -> bool {
         !self.mounts.is_empty() || self.hooks.contains_key(&HookStep::Unmount) || self.ocf_mount().is_some()
     }
 
     /// Returns whether the server's teardown can deactivate storage that another server has mounted.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_be_volume(&self) -> bool {
         self.hooks.contains_key(&HookStep::PostStop) || matches!(self.options().kind, ServerKind::Ocf(_))
     }
 
     /// Returns a device of this spec that the other one names too, in any spelling.
-    #[doc(hidden)]
     #[must_use]
     pub fn shared_device(&self, other: &Self) -> Option<String> {
         let theirs = other.disks();

@@ -206,13 +206,11 @@ pub trait Source: Send + Sync + 'static {
     }
 
     /// Returns the part of the cluster's ID that survives a restore, if it is known.
-    #[doc(hidden)]
     fn lineage(&self) -> Option<u64> {
         None
     }
 
     /// Returns a counter of the bytes of content that this machine receives, for any set. It may restart at any time.
-    #[doc(hidden)]
     fn bytes_received(&self) -> u64 {
         0
     }

@@ -16,7 +16,6 @@
 mod batch;
 mod compact;
 mod index;
-mod legacy;
 pub(crate) mod pack;
 mod settle;
 mod validate;
@@ -72,7 +71,6 @@ impl BlobStore {
     /// [`Error::Io`], [`Error::DiskFull`].
     pub fn open(dir: &Path) -> Result<Self> {
         let store = Self::load(dir, true)?;
-        legacy::migrate(&store)?;
         // A crashed process may have left renames that are not durable yet.
         store.root.sync()?;
         if let Some(parent) = dir.parent().filter(|parent| !parent.is_empty()) {
@@ -214,7 +212,7 @@ impl BlobStore {
             }
             Ok((*digest, frame::pack(bytes)?.into()))
         };
-        self.write(blobs.iter().map(pack), self.floor)?;
+        self.write(blobs.iter().map(pack))?;
         self.settle()
     }
 
@@ -232,7 +230,7 @@ impl BlobStore {
     /// # Errors
     /// As [`BlobStore::put`], for the first blob that fails.
     pub fn put_loose<B: AsRef<[u8]>>(&self, frames: &[(Digest, B)]) -> Result<()> {
-        self.write(frames.iter().map(verified), self.floor)
+        self.write(frames.iter().map(verified))
     }
 
     /// Like [`BlobStore::put_loose`], for frames whose digests were already verified. Only checksums are checked.
@@ -240,7 +238,7 @@ impl BlobStore {
     /// # Errors
     /// As [`BlobStore::put`], for the first frame that is damaged.
     pub fn put_checked<B: AsRef<[u8]>>(&self, frames: &[(Digest, B)]) -> Result<()> {
-        self.write(frames.iter().map(checked), self.floor)
+        self.write(frames.iter().map(checked))
     }
 
     /// Like [`BlobStore::put_loose`], for uncompressed bytes whose digests the caller has verified.
@@ -249,12 +247,12 @@ impl BlobStore {
     /// As [`BlobStore::put`].
     pub fn put_plain<'a>(&self, blobs: impl Iterator<Item = (Digest, &'a [u8])>) -> Result<()> {
         let pack = |(digest, bytes)| Ok((digest, frame::pack(bytes)?.into()));
-        self.write(parallel::stream(blobs, |(_, bytes)| bytes.len(), pack), self.floor)
+        self.write(parallel::stream(blobs, |(_, bytes)| bytes.len(), pack))
     }
 
     /// Writes the blobs that are missing or corrupt here. The new packs are loose, unless this is a cache.
-    fn write<'f>(&self, frames: impl Iterator<Item = Result<Frame<'f>>>, floor: u64) -> Result<()> {
-        let mut batch = Batch::with_floor(self, floor);
+    fn write<'f>(&self, frames: impl Iterator<Item = Result<Frame<'f>>>) -> Result<()> {
+        let mut batch = Batch::new(self);
         for item in frames {
             let (digest, bytes) = item?;
             let seen = self.index().locations.get(&digest).copied();

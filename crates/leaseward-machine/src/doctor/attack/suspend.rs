@@ -25,9 +25,6 @@ pub struct Suspend {
     alarm: PathBuf,
 }
 
-#[doc(hidden)]
-pub use inspect as look;
-
 /// Checks that this machine can be suspended and woken again.
 ///
 /// # Errors

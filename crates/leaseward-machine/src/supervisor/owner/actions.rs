@@ -127,7 +127,6 @@ impl Supervisor {
     ///
     /// # Errors
     /// [`ExecFailure`], unless the command exits with 0.
-    #[doc(hidden)]
     pub async fn output_in_attempt(
         &self,
         server: &ServerName,

@@ -50,7 +50,6 @@ pub enum AgentQueryKind {
     /// Requests an [`AgentQueryResult::Unit`] for a systemd unit. Agents know it from feature level 28 on.
     Unit(String),
     /// Requests an [`AgentQueryResult::UnitSetup`]. Only for an agent whose [`AgentQueryKind::level`] is at least 29.
-    #[doc(hidden)]
     UnitSetup {
         /// A systemd unit.
         unit: String,
@@ -59,11 +58,9 @@ pub enum AgentQueryKind {
     },
     /// Requests one line for each of these mount points that would stay busy after the machine's servers have stopped.
     /// Only for an agent whose [`AgentQueryKind::level`] is at least 29.
-    #[doc(hidden)]
     BusyMounts(Vec<String>),
     /// Requests the octal mode of a set's directory as one line, or no line if every user may enter it. Only for an
     /// agent whose [`AgentQueryKind::level`] is at least 30.
-    #[doc(hidden)]
     PrivateMode(SetName),
 }
 
@@ -79,7 +76,6 @@ impl AgentQueryKind {
 
     /// Returns the query for the feature level that the agent can read, which comes back as one line. As with
     /// [`Self::identify`], an agent below level 29 responds with another kind of result.
-    #[doc(hidden)]
     #[must_use]
     pub fn level() -> Self {
         Self::Pieces { set: SetName::new("agent-level").expect("the name is valid"), digests: Vec::new() }
@@ -186,7 +182,6 @@ pub enum AgentQueryResult {
         delegate: Option<String>,
     },
     /// What systemd would do around a unit on the machine. Each text ends with its fix.
-    #[doc(hidden)]
     UnitSetup {
         /// What the guard cannot make safe.
         hazards: Vec<String>,

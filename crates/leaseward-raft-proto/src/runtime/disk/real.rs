@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use super::{Disk, DiskFile};
 
 /// Makes a directory's entries durable.
-#[doc(hidden)]
 pub fn sync_names(dir: &Path) -> io::Result<()> {
     #[cfg(feature = "simulation")]
     if let Some(host) = crate::runtime::simulation::host() {

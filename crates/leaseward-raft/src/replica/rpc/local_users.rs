@@ -33,7 +33,6 @@ impl Replica {
     }
 
     /// Returns whether finishing the upgrade would lock out a node or an agent that connects as another user.
-    #[doc(hidden)]
     #[must_use]
     pub fn upgrade_locks_out_peer(&self) -> bool {
         let server = &self.parts.server;

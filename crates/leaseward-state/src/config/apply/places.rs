@@ -39,7 +39,6 @@ impl State {
     ///
     /// Such a member has no target while another has one, or keeps the set among the agent's data while another has
     /// chosen a parent. A member whose directory has the same path as one of theirs is not misplaced.
-    #[doc(hidden)]
     #[must_use]
     pub fn misplaced_members<'a>(&'a self, name: &'a SetName, set: &'a ConfigSet) -> BTreeMap<&'a MachineName, String> {
         let reported = |(machine, _)| Some((machine, &**self.config.places.get(machine)?));

@@ -17,7 +17,6 @@ use crate::state::State;
 
 impl State {
     /// Returns all that a set's templates could read, with the keys of the policy's prefixes that `may_read` accepts.
-    #[doc(hidden)]
     #[must_use]
     pub fn template_inputs(&self, set: &SetName, may_read: &dyn Fn(&str) -> bool) -> TemplateInputs {
         let reads = InputReads::everything();

@@ -36,7 +36,6 @@ impl State {
     }
 
     /// Returns whether a version is kept, and its publisher could read the keys under a prefix.
-    #[doc(hidden)]
     #[must_use]
     pub fn version_may_read(&self, set: &SetName, number: u64, prefix: &str) -> bool {
         self.set(set).and_then(|set| set.versions.get(&number)).is_some_and(|version| {
@@ -48,7 +47,6 @@ impl State {
     }
 
     /// Returns the sets whose newest version reads keys by the rights of this token.
-    #[doc(hidden)]
     pub fn sets_reading_keys_as<'a>(&'a self, token: &'a TokenName) -> impl Iterator<Item = &'a SetName> {
         self.sets().filter(|(name, _)| !self.policy_prefixes(name).is_empty()).filter_map(move |(name, set)| {
             let rights = self.config.rights.get(&(name.clone(), set.versions.get(&set.head)?.manifest))?;
@@ -60,7 +58,6 @@ impl State {
     ///
     /// # Errors
     /// [`Refusal::Denied`].
-    #[doc(hidden)]
     pub fn check_publisher(&self, caller: &Principal, command: &Command) -> Result<(), Refusal> {
         for PublishSet { set, .. } in publications(command) {
             if let Some(readable) = limited_to(self, caller)

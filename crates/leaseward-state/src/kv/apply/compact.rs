@@ -56,7 +56,6 @@ pub(super) fn sweep_after_write(store: &mut KvStore, limits: HistoryLimits, writ
 
 impl State {
     /// Returns whether `KvCommand::Sweep` would free some history of keys, now or once that history has settled.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_keys_to_sweep(&self) -> bool {
         let (store, old_bytes) = (&self.kv, self.kv.history.index().old_bytes);

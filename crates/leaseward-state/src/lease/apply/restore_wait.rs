@@ -31,7 +31,6 @@ pub(crate) fn withheld(lease: &LeaseName) -> Refusal {
 impl State {
     /// Starts the wait. Call it before [`State::restored_as`] if commits may be lost. It raises the feature level, because
     /// a node of an earlier release would not wait.
-    #[doc(hidden)]
     pub fn begin_restore_wait(&mut self) {
         // A session that is older than the limit keeps its TTL, and may have been renewed until the end.
         // A key lease holds nothing that this wait protects, and may last for years.

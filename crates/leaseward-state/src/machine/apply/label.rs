@@ -95,7 +95,6 @@ fn keep_labels(state: &mut State, name: &MachineName, before: &LabelSources, aft
 
 impl State {
     /// Returns the machines whose settings have edited labels that are not in force, with the keys of those labels.
-    #[doc(hidden)]
     pub fn ignored_labels(&self) -> impl Iterator<Item = (&MachineName, &BTreeSet<String>)> {
         self.machines.ignored_labels.iter().map(|(name, ignored)| (name, &ignored.keys))
     }

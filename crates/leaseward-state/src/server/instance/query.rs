@@ -10,35 +10,30 @@ use crate::state::State;
 
 impl State {
     /// Returns the per-machine servers, which [`State::servers`] omits.
-    #[doc(hidden)]
     pub fn per_machine_servers(&self) -> impl Iterator<Item = (&ServerName, &Server)> {
         let names = self.servers.extensions.iter().filter(|(_, added)| added.per_machine);
         names.filter_map(|(name, _)| Some((name, self.server(name)?)))
     }
 
     /// Returns whether a server has `per_machine` set. Its instances do not.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_per_machine(&self, name: &ServerName) -> bool {
         self.server_extension(name).is_some_and(|added| added.per_machine)
     }
 
     /// Returns the record of a server that is an instance of a per-machine server.
-    #[doc(hidden)]
     #[must_use]
     pub fn instance(&self, name: &ServerName) -> Option<&Instance> {
         self.servers.instances.get(name).map(Arc::as_ref)
     }
 
     /// Returns the name by which specs refer to a server: for an instance, that of its per-machine server.
-    #[doc(hidden)]
     #[must_use]
     pub fn defined_as<'a>(&'a self, name: &'a ServerName) -> &'a ServerName {
         self.instance(name).map_or(name, |instance| &instance.of)
     }
 
     /// Returns the instances of a per-machine server, in the order of its `candidates`, and then by name.
-    #[doc(hidden)]
     #[must_use]
     pub fn instances(&self, definition_name: &ServerName) -> Vec<(&ServerName, &Server, &Instance)> {
         let Some(definition) = self.server(definition_name) else { return Vec::new() };
@@ -56,7 +51,6 @@ impl State {
     }
 
     /// Returns a per-machine server's instance on a machine, if it has one.
-    #[doc(hidden)]
     #[must_use]
     pub fn instance_on(&self, definition_name: &ServerName, machine: &MachineName) -> Option<&ServerName> {
         let (name, instance) = self.servers.instances.get_key_value(&instance_name(definition_name, machine).ok()?)?;
@@ -68,7 +62,6 @@ impl State {
     }
 
     /// Returns whether a known machine matches a spec's `candidates` and `labels`.
-    #[doc(hidden)]
     #[must_use]
     pub fn selects(&self, spec: &ServerSpec, machine: &MachineName) -> bool {
         let (listed, Some(record)) = (self.listed_machines(spec), self.machine(machine)) else { return false };
@@ -77,7 +70,6 @@ impl State {
     }
 
     /// Returns the servers that may host a service, in order. A per-machine server stands for all its instances.
-    #[doc(hidden)]
     #[must_use]
     pub fn service_candidates(&self, spec: &ServiceSpec) -> Vec<ServerName> {
         spec.candidates.iter().flat_map(|name| self.expand(name)).cloned().collect()
@@ -91,13 +83,11 @@ impl State {
     }
 
     /// Returns the per-machine servers that a server names in `after` or `with`.
-    #[doc(hidden)]
     pub fn local_prerequisites<'a>(&'a self, name: &ServerName) -> impl Iterator<Item = &'a ServerName> + use<'a> {
         self.servers.relations.after.names.neighbours(self.defined_as(name)).filter(|other| self.is_per_machine(other))
     }
 
     /// Returns a local prerequisite that has no healthy instance on `machine`.
-    #[doc(hidden)]
     #[must_use]
     pub fn local_blocker(&self, name: &ServerName, machine: &MachineName) -> Option<&ServerName> {
         self.local_prerequisites(name)

@@ -12,7 +12,6 @@ use crate::token::Revision;
 
 impl State {
     /// Returns the running servers that violate their candidates, labels or anti-affinity, and are not due to stop.
-    #[doc(hidden)]
     #[must_use]
     pub fn misplacements(&self) -> BTreeMap<&ServerName, BTreeSet<Violation>> {
         let staying = || {
@@ -54,7 +53,6 @@ impl State {
     }
 
     /// Returns whether a violation is older than feature level 24, so that it causes no move.
-    #[doc(hidden)]
     #[must_use]
     pub fn tolerates(&self, name: &ServerName, violation: &Violation) -> bool {
         let exemption = self.servers.exemptions.get(name).zip(self.server(name));
@@ -63,14 +61,12 @@ impl State {
     }
 
     /// Returns why the leader moved or stopped a server in this entry, if it was a `Rearrange`.
-    #[doc(hidden)]
     #[must_use]
     pub fn planned_move(&self, name: &ServerName, revision: Revision) -> Option<&PlannedMove> {
         self.servers.planned_moves.get(&(name.clone(), revision)).map(|found| &**found)
     }
 
     /// Returns the servers for which capacity was freed since their last start, each with the machine.
-    #[doc(hidden)]
     pub fn room_claims(&self) -> impl Iterator<Item = &(ServerName, MachineName)> {
         self.servers.planned_moves.iter().filter_map(|((_, revision), planned)| {
             planned.room_for.as_ref().filter(|(name, _)| self.has_not_started_since(name, *revision))
@@ -82,7 +78,6 @@ impl State {
     }
 
     /// Returns the server for which this one is stopping, or has stopped, with no machine to go to.
-    #[doc(hidden)]
     #[must_use]
     pub fn preempted_by(&self, name: &ServerName) -> Option<&ServerName> {
         let server = self.server(name)?;
@@ -98,7 +93,6 @@ impl State {
     }
 
     /// Returns the machines of a server's latest long series of failures, least recently tried first.
-    #[doc(hidden)]
     #[must_use]
     pub fn tried_machines(&self, name: &ServerName) -> &[MachineName] {
         self.servers.tried.get(name).map_or(&[][..], |tried| &tried.machines[..])

@@ -11,21 +11,18 @@ use crate::state::State;
 
 impl State {
     /// Returns the replicas of a service that has `position` or `follow`.
-    #[doc(hidden)]
     #[must_use]
     pub fn replication(&self, name: &ServiceName) -> Option<&Replication> {
         self.services.replication.get(name).map(Arc::as_ref)
     }
 
     /// Returns whether a service is promoted by position.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_position(&self, name: &ServiceName) -> bool {
         self.service_extension(name).is_some_and(|added| added.position.is_some())
     }
 
     /// Returns a service's host or, between two hosts, the old primary of a planned move.
-    #[doc(hidden)]
     #[must_use]
     pub fn service_holder(&self, name: &ServiceName) -> Option<&ServerName> {
         self.activation(name).map(|at| &at.server).or_else(|| Some(&self.replication(name)?.leaving()?.server))
@@ -33,7 +30,6 @@ impl State {
 
     /// Returns whether a server's instance has followed the last primary and has not failed its check, or the service
     /// has no `follow`.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_following(&self, name: &ServiceName, server: &ServerName) -> bool {
         // During `activate`, the records still describe the previous primary.
@@ -44,7 +40,6 @@ impl State {
     }
 
     /// Returns whether a server is on a machine that is being drained.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_on_draining_machine(&self, server: &ServerName) -> bool {
         let machine = self.server(server).and_then(|server| self.machine(&server.assignment()?.machine));
@@ -55,7 +50,6 @@ impl State {
     ///
     /// # Errors
     /// Why there is none. The text contains no output of a command.
-    #[doc(hidden)]
     pub fn successor(
         &self,
         name: &ServiceName,

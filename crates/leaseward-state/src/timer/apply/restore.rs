@@ -13,7 +13,6 @@ impl State {
     /// Gives up the runs that may have started before `now`, and whose spec allows no second start. The leader records
     /// their due times as skipped, and reports their timers as failing. Call it before [`State::restored_as`] if commits
     /// may be lost.
-    #[doc(hidden)]
     pub fn give_up_unknown_runs(&mut self, now: UnixMillis) {
         if self.feature_level() < SAFE_DEFAULTS {
             return;

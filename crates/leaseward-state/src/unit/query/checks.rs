@@ -61,7 +61,6 @@ pub(super) fn overdue_device<'a>(state: &'a State, name: &ServerName, machine: &
 
 impl State {
     /// Returns whether a start on a machine must wait for a new check. `now` is the present in cluster time.
-    #[doc(hidden)]
     #[must_use]
     pub fn needs_disk_check(&self, name: &ServerName, to: &MachineName, now: ClusterMillis) -> bool {
         let is_on = self.feature_level() >= PROOFS && !self.units.assumes_checks;
@@ -78,7 +77,6 @@ impl State {
     }
 
     /// Returns the machines for whose fresh reports the start of a server is waiting.
-    #[doc(hidden)]
     #[must_use]
     pub fn awaited_disk_reports(&self, name: &ServerName) -> Vec<&MachineName> {
         let check = self.units.disk_checks.get(name).filter(|_| !self.units.assumes_checks);
@@ -86,7 +84,6 @@ impl State {
     }
 
     /// Lets a prediction start servers without fresh reports on their disks. Call it only on a copy of the state.
-    #[doc(hidden)]
     pub fn assume_disks_checked(&mut self) {
         self.units.assumes_checks = true;
     }

@@ -148,14 +148,12 @@ pub(crate) fn has_outdated_disks(state: &State, name: &ServerName) -> bool {
 
 impl State {
     /// Returns whether a server has an exclusive disk.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_disks(&self, name: &ServerName) -> bool {
         devices(self, name).next().is_some()
     }
 
     /// Returns how a server's spec gives it the disk of another server, if it does.
-    #[doc(hidden)]
     #[must_use]
     pub fn disk_conflict(&self, name: &ServerName) -> Option<DiskConflict<'_>> {
         let (server, defined) = (self.server(name).filter(|_| self.has_disks(name))?, self.defined_as(name));
@@ -179,7 +177,6 @@ impl State {
     }
 
     /// Returns whether two servers would have one disk, if each started on its machine.
-    #[doc(hidden)]
     #[must_use]
     pub fn would_share_disk(&self, first: User<'_>, second: User<'_>) -> bool {
         self.has_disks(second.0) && shared_disk(self, first, second).is_some() && !SafetyRule::DiskUsers.is_disabled()
@@ -204,7 +201,6 @@ impl State {
     }
 
     /// Returns the exclusive devices of a server that a machine's latest report calls absent.
-    #[doc(hidden)]
     #[must_use]
     pub fn absent_devices(&self, server: &ServerName, machine: &MachineName) -> Vec<&str> {
         let is_absent = |device: &&str| status(self, machine, device).is_some_and(|status| status.is_absent);

@@ -27,9 +27,6 @@ pub struct RecordedState {
     pub next: Option<Tree>,
 }
 
-#[doc(hidden)]
-pub use RecordedState as Noted;
-
 /// The result of recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verdict {

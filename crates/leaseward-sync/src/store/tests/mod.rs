@@ -1,4 +1,4 @@
-//! Tests storing, reading, listing and migrating blobs.
+//! Tests storing, reading and listing blobs.
 
 use std::assert_matches;
 use std::fs;
@@ -158,29 +158,6 @@ fn removing_a_pack_closes_its_cached_file() {
     assert!(store.last_read().is_some());
     store.remove(digest).unwrap();
     assert!(store.last_read().is_none(), "the pack's space would not be freed");
-}
-
-#[test]
-fn legacy_store_is_migrated() {
-    let temp = tempfile::tempdir().unwrap();
-    let blobs: Vec<_> = (0..50).map(blob).collect();
-    let path = |digest: Digest| {
-        let hex = digest.to_string();
-        temp.path().join(&hex[..2]).join(&hex[2..])
-    };
-    for (digest, bytes) in &blobs {
-        fs::create_dir_all(path(*digest).parent().unwrap()).unwrap();
-        fs::write(path(*digest), frame::pack(bytes).unwrap()).unwrap();
-    }
-    fs::write(path(blobs[0].0), "damaged").unwrap();
-    fs::create_dir(temp.path().join("tmp")).unwrap();
-    fs::write(temp.path().join("tmp/7"), "half").unwrap();
-    for _ in 0..2 {
-        let store = store(&temp);
-        assert_eq!(store.missing(&names(&blobs)), [blobs[0].0]);
-        assert!(blobs[1..].iter().all(|(digest, bytes)| store.get(*digest).unwrap() == *bytes));
-    }
-    assert!(fs::read_dir(temp.path()).unwrap().all(|entry| entry.unwrap().file_type().unwrap().is_file()));
 }
 
 #[test]
