@@ -36,26 +36,26 @@ use crate::{EncodedManifest, Space, empty_tree};
 
 /// Why an attempt failed.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum AttemptError {
     /// The source did not supply the content. `is_answered` is as in [`FetchError`].
     Source { why: String, is_answered: bool },
     /// A failure on this machine.
     Local(Error),
 }
 
-impl From<Error> for Failure {
+impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
         Self::Local(error)
     }
 }
 
-impl From<FetchError> for Failure {
+impl From<FetchError> for AttemptError {
     fn from(error: FetchError) -> Self {
         Self::Source { why: error.to_string(), is_answered: error.is_answered }
     }
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for AttemptError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Source { why, .. } => f.write_str(why),
@@ -111,10 +111,10 @@ impl CacheGate {
     async fn guard_write<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, AttemptError> {
         let gate = Arc::clone(&self.0).read_owned().await;
         if gate.0 {
-            return Err(Failure::Source { why: "the fetch was cancelled".to_owned(), is_answered: false });
+            return Err(AttemptError::Source { why: "the fetch was cancelled".to_owned(), is_answered: false });
         }
         let work = blocking(move || {
             let done = work();
@@ -128,7 +128,7 @@ impl CacheGate {
 impl Fetch {
     /// Fetches the missing blobs of a version. Returns its manifest, and whether every blob is now local: on a nearly
     /// full disk, some are left for the build to fetch. Cancel safe: fetched blobs stay cached.
-    pub(crate) async fn version(&self, want: WantedVersion) -> Result<(Arc<EncodedManifest>, bool), Failure> {
+    pub(crate) async fn version(&self, want: WantedVersion) -> Result<(Arc<EncodedManifest>, bool), AttemptError> {
         if let Some(tree) = self.local_manifest(want.manifest).await? {
             return Ok((tree, true));
         }
@@ -197,7 +197,7 @@ impl Fetch {
 
     /// Returns a version's manifest if this machine's voter has it and all its chunks are local. No delta is needed
     /// then. Cancel safe.
-    async fn local_manifest(&self, name: Digest) -> Result<Option<Arc<EncodedManifest>>, Failure> {
+    async fn local_manifest(&self, name: Digest) -> Result<Option<Arc<EncodedManifest>>, AttemptError> {
         let fetch = self.clone();
         let check = move || {
             if !fetch.can_use_local_voter() || !fetch.source.is_here(name) {
@@ -226,7 +226,7 @@ impl Fetch {
 
     /// Returns a version's manifest, and fetches it unless it is cached. Chunks that come with a delta are cached too.
     /// Cancel safe.
-    pub(crate) async fn manifest(&self, want: WantedVersion) -> Result<EncodedManifest, Failure> {
+    pub(crate) async fn manifest(&self, want: WantedVersion) -> Result<EncodedManifest, AttemptError> {
         let tree = match self.cached(want.manifest).await? {
             Some(tree) => tree,
             None => match self.by_delta(want).await {
@@ -242,7 +242,7 @@ impl Fetch {
     }
 
     /// Fetches the chunks that are not cached. Cancel safe: fetched chunks stay cached.
-    pub(crate) async fn chunks(&self, chunks: Vec<Chunk>) -> Result<(), Failure> {
+    pub(crate) async fn chunks(&self, chunks: Vec<Chunk>) -> Result<(), AttemptError> {
         let cache = Arc::clone(&self.cache);
         let missing = blocking(move || {
             // Read each chunk instead of testing for it, because a power loss may have corrupted the cache.
@@ -254,7 +254,7 @@ impl Fetch {
 
     /// Returns a manifest from the cache, if it is intact. The cache is not synced, so a power loss may have corrupted
     /// it.
-    async fn cached(&self, digest: Digest) -> Result<Option<EncodedManifest>, Failure> {
+    async fn cached(&self, digest: Digest) -> Result<Option<EncodedManifest>, AttemptError> {
         let cache = Arc::clone(&self.cache);
         match blocking(move || EncodedManifest::read(cache.get(digest)?.to_vec())).await {
             Ok(tree) => Ok(Some(tree)),
@@ -263,7 +263,7 @@ impl Fetch {
         }
     }
 
-    async fn full_manifest(&self, digest: Digest) -> Result<EncodedManifest, Failure> {
+    async fn full_manifest(&self, digest: Digest) -> Result<EncodedManifest, AttemptError> {
         self.fetch_batch(vec![BlobRef { digest, size: 0 }], 0).await?;
         let cache = Arc::clone(&self.cache);
         Ok(blocking(move || EncodedManifest::read(cache.get(digest)?.to_vec())).await?)
@@ -282,8 +282,8 @@ impl Fetch {
         let (fetch, set) = (self.clone(), &self.set);
         match self.gate.guard_write(move || fetch.apply_delta(bytes.as_slice(), base, want.manifest)).await {
             Ok(decoded) => decoded,
-            Err(Failure::Source { .. }) => None,
-            Err(Failure::Local(error)) => {
+            Err(AttemptError::Source { .. }) => None,
+            Err(AttemptError::Local(error)) => {
                 // Only a malformed delta is the voter's fault. Other errors may come from local files.
                 if matches!(error, Error::BadDelta { .. }) {
                     self.source.refuse(&supplier, &error.to_string());
@@ -368,9 +368,9 @@ impl Fetch {
     }
 
     /// Fetches all of `blobs`. Cancel safe: fetched blobs stay cached.
-    async fn fetch_all(&self, blobs: Vec<BlobRef>) -> Result<(), Failure> {
+    async fn fetch_all(&self, blobs: Vec<BlobRef>) -> Result<(), AttemptError> {
         self.progress.expect(bytes(&blobs));
-        let mut running: TaskSet<Result<(), Failure>> = TaskSet::new();
+        let mut running: TaskSet<Result<(), AttemptError>> = TaskSet::new();
         let mut waiting = batches(blobs, FRAMES_BYTES_MAX / 2).into_iter().enumerate();
         loop {
             while running.len() < self.parallel
@@ -387,13 +387,13 @@ impl Fetch {
                 None => return Ok(()),
                 Some(Ok(outcome)) => outcome?,
                 Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-                Some(Err(error)) => return Err(Failure::Source { why: error.to_string(), is_answered: false }),
+                Some(Err(error)) => return Err(AttemptError::Source { why: error.to_string(), is_answered: false }),
             }
         }
     }
 
     /// Fetches, verifies and caches one batch of blobs. `voter_index` selects the voter to try first.
-    async fn fetch_batch(&self, blobs: Vec<BlobRef>, mut voter_index: usize) -> Result<(), Failure> {
+    async fn fetch_batch(&self, blobs: Vec<BlobRef>, mut voter_index: usize) -> Result<(), AttemptError> {
         let mut remaining: BTreeSet<Digest> = blobs.iter().map(|blob| blob.digest).collect();
         let mut tries = 0;
         while !remaining.is_empty() {
@@ -407,7 +407,7 @@ impl Fetch {
                 self.source.refuse(&supplier, &why);
                 (tries, voter_index) = (tries + 1, voter_index + 1);
                 if tries > CORRUPT_TRIES {
-                    return Err(Failure::Source { why: format!("{supplier}: {why}"), is_answered: true });
+                    return Err(AttemptError::Source { why: format!("{supplier}: {why}"), is_answered: true });
                 }
             }
         }

@@ -15,7 +15,7 @@ use leaseward_state::name::SetName;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::fetch::{Failure, Fetch, blocking, fetch_now};
+use super::fetch::{AttemptError, Fetch, blocking, fetch_now};
 use super::inputs::Inputs;
 use super::open_set::OpenSet;
 use super::running::Running;
@@ -87,7 +87,7 @@ pub(crate) struct Member {
 
 impl Member {
     /// Fetches the missing blobs of a version and renders it. Cancel safe: fetched blobs stay cached.
-    pub(crate) async fn fetch(&self, fetch: &Fetch, want: WantedVersion) -> Result<PreparedVersion, Failure> {
+    pub(crate) async fn fetch(&self, fetch: &Fetch, want: WantedVersion) -> Result<PreparedVersion, AttemptError> {
         let local_blobs = LocalBlobs(Arc::clone(&fetch.source));
         if !render::is_needed(&self.spec) {
             let (manifest, is_all_local) = fetch.version(want).await?;

@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::attribution::ChangeAuthors;
 use super::cache::MemoryBudget;
 use super::disk::Disk;
-use super::fetch::{Failure, blocking};
+use super::fetch::{AttemptError, blocking};
 use super::inotify::Watch;
 use super::inputs::Inputs;
 use super::open_set::OpenSet;
@@ -172,7 +172,7 @@ enum Outcome {
     /// Only periodic scans remain.
     Settled,
     Superseded,
-    Failed(Failure),
+    Failed(AttemptError),
     /// Drift could not be repaired. This has already been reported.
     NotRepaired(String),
 }
@@ -270,8 +270,8 @@ impl SetTask {
                         self.failed(want, &failure).await;
                         let outdated = self.rerender_live_version(want).await;
                         self.state.rejection.outdated = outdated.as_ref().map(ToString::to_string);
-                        is_refused = matches!(failure, Failure::Local(_));
-                        had_moved = matches!(failure, Failure::Local(Error::TargetMoved { .. }));
+                        is_refused = matches!(failure, AttemptError::Local(_));
+                        had_moved = matches!(failure, AttemptError::Local(Error::TargetMoved { .. }));
                         if is_refused || self.state.was_reload_interrupted {
                             self.maintain_live_version(want, is_requested && is_refused).await;
                             // If the wanted state changed, the reload may have been cancelled and stays pending.
@@ -283,8 +283,7 @@ impl SetTask {
                             handled_attempt = Some(want.attempt);
                             scan_interval = Some(Duration::from_millis(want.spec.scan_each_ms));
                         }
-                        let is_permanent =
-                            |failure: &Failure| matches!(failure, Failure::Local(error) if !error.is_repairable());
+                        let is_permanent = |failure: &AttemptError| matches!(failure, AttemptError::Local(error) if !error.is_repairable());
                         let stops_retrying = is_permanent(&failure) && outdated.as_ref().is_none_or(is_permanent);
                         // Free the cache's memory for other sets during a long wait.
                         if stops_retrying || retry.delay() > HELD_FOR {
@@ -420,7 +419,7 @@ impl SetTask {
     }
 
     /// Makes one pass toward `want`: opens the set, makes `want.live` live, handles drift and stages `want.staged`.
-    async fn attempt(&mut self, want: &WantedSet) -> Result<Outcome, Failure> {
+    async fn attempt(&mut self, want: &WantedSet) -> Result<Outcome, AttemptError> {
         self.claim().await?;
 
         if want.live.is_none() && want.staged.is_none() {
@@ -551,7 +550,7 @@ impl SetTask {
         goal: WantedVersion,
         opened: &OpenSet,
         is_requested: bool,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, AttemptError> {
         let plain = Live { version: goal.number, manifest: goal.manifest };
         if !render::is_needed(&want.spec) && self.state.live == Some(plain) {
             return self.settle(want, goal, opened).await;

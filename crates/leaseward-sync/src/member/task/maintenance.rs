@@ -21,7 +21,7 @@ use crate::install::tree::{Drift, DriftKind};
 use crate::limits::{DRIFTS_REPORTED_MAX, FINISH_AFTER, REPAIR_BACKOFF_MAX};
 use crate::member::attribution::{ChangeAuthor, names};
 use crate::member::disk::Disk;
-use crate::member::fetch::{Failure, blocking, drop_leftovers, rollback_chunks};
+use crate::member::fetch::{AttemptError, blocking, drop_leftovers, rollback_chunks};
 use crate::member::inotify::Watch;
 use crate::member::{WantedSet, WantedVersion, render};
 use crate::patterns::Patterns;
@@ -54,7 +54,7 @@ impl SetTask {
     }
 
     /// Scans for drift and applies the set's drift rule. With `deep`, reads every file and always repairs.
-    pub(super) async fn scan_for_drift(&mut self, want: &WantedSet, deep: bool) -> Result<(), Failure> {
+    pub(super) async fn scan_for_drift(&mut self, want: &WantedSet, deep: bool) -> Result<(), AttemptError> {
         let (Some(opened), Some(goal)) = (self.state.opened.clone(), want.live) else { return Ok(()) };
         if self.state.settled != Some(goal) {
             return Ok(());
@@ -130,9 +130,9 @@ impl SetTask {
         goal: WantedVersion,
         opened: &OpenSet,
         (attributed, drift_count): (&[DriftedPath], u64),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptError> {
         let repaired = self.repair(want, goal, opened).await;
-        if let Err(Failure::Local(error)) = &repaired {
+        if let Err(AttemptError::Local(error)) = &repaired {
             self.state.not_repaired = Some(format!("not repaired: {}: {error}", error.code()));
             self.report(self.drifted(None, attributed, drift_count)).await;
         }
@@ -212,7 +212,7 @@ impl SetTask {
         want: &WantedSet,
         goal: WantedVersion,
         opened: &OpenSet,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptError> {
         let last_report = self.state.last.clone();
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(()) };
         if !self.stage(want, &prepared, opened).await? {

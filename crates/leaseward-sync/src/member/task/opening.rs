@@ -15,14 +15,14 @@ use crate::fs::location::{TargetLocation, resolved};
 use crate::fs::owner::Owners;
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
-use crate::member::fetch::{Failure, blocking};
+use crate::member::fetch::{AttemptError, blocking};
 use crate::member::hooks::kill_orphaned_hook;
 use crate::member::{WantedSet, secrets};
 use crate::patterns::Patterns;
 
 impl SetTask {
     /// Claims the set's directory, so that no other set uses it. An open set already has its claim.
-    pub(super) async fn claim(&self) -> Result<(), Failure> {
+    pub(super) async fn claim(&self) -> Result<(), AttemptError> {
         if self.state.opened.is_some() {
             return Ok(());
         }
@@ -31,7 +31,7 @@ impl SetTask {
         let taken = Error::TargetTaken { path: self.dirs.target.clone(), by: by.to_string() };
         // A set that was just deleted is about to release the directory, so retry without rejecting the version.
         Err(match is_being_released {
-            true => Failure::Source { why: taken.to_string(), is_answered: false },
+            true => AttemptError::Source { why: taken.to_string(), is_answered: false },
             false => taken.into(),
         })
     }
@@ -47,7 +47,7 @@ impl SetTask {
     }
 
     /// Returns the open set with the wanted layout and policy, opening or reopening it if necessary.
-    pub(super) async fn open(&mut self, want: &WantedSet) -> Result<OpenSet, Failure> {
+    pub(super) async fn open(&mut self, want: &WantedSet) -> Result<OpenSet, AttemptError> {
         let layout = want.spec.layout;
         if let Some(opened) = &self.state.opened {
             let target = self.dirs.target.clone();

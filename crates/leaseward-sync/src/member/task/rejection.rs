@@ -17,7 +17,7 @@ use super::{OpenSet, SetTask};
 use crate::error::Error;
 use crate::install::tree::{DriftKind, Live};
 use crate::limits::REPAIR_BACKOFF_MAX;
-use crate::member::fetch::{Failure, blocking};
+use crate::member::fetch::{AttemptError, blocking};
 use crate::member::{WantedSet, WantedVersion};
 
 /// The current rejection, and the condition of the version that stays live.
@@ -162,7 +162,7 @@ impl SetTask {
     }
 
     /// Reinstalls and reloads the live version, or the one whose repair was interrupted.
-    async fn restore(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) -> Result<(), Failure> {
+    async fn restore(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) -> Result<(), AttemptError> {
         let live = Live { version: goal.number, manifest: goal.manifest };
         for is_last in [false, true] {
             self.refuse_to_lose(want, None, opened).await?;
@@ -175,7 +175,7 @@ impl SetTask {
             });
             staged.await?;
             match self.load(want, goal, opened, true).await {
-                Err(Failure::Local(Error::Changed { .. })) if !is_last => {}
+                Err(AttemptError::Local(Error::Changed { .. })) if !is_last => {}
                 done => return done,
             }
         }

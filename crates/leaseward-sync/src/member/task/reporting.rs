@@ -15,7 +15,7 @@ use super::SetTask;
 use super::maintenance::directory_drift;
 use crate::error::at;
 use crate::limits::{FETCH_FAILURE_REPORTED_AFTER, PROGRESS_REPORT_INTERVAL, STEP_SHOWN_AFTER, SYNC_REPORT_BYTES_MIN};
-use crate::member::fetch::{Failure, blocking};
+use crate::member::fetch::{AttemptError, blocking};
 use crate::member::running::{Running, Step};
 use crate::member::{Report, WantedSet};
 use crate::origin::Origin;
@@ -70,7 +70,7 @@ impl SetTask {
 
     /// Logs a failed attempt, and rejects the version if the cause is local or the voters persistently lack its
     /// content.
-    pub(super) async fn failed(&mut self, want: &WantedSet, failure: &Failure) {
+    pub(super) async fn failed(&mut self, want: &WantedSet, failure: &AttemptError) {
         let version = match (want.live, want.staged) {
             (Some(live), Some(staged)) if self.state.settled == Some(live) => staged.number,
             (Some(live), _) => live.number,
@@ -86,12 +86,12 @@ impl SetTask {
         }
 
         let why = match failure {
-            Failure::Local(_) => why,
-            Failure::Source { is_answered: false, .. } => {
+            AttemptError::Local(_) => why,
+            AttemptError::Source { is_answered: false, .. } => {
                 self.state.content_missing = None;
                 return;
             }
-            Failure::Source { .. } => {
+            AttemptError::Source { .. } => {
                 self.state.rejection.clear_rejection();
                 let missing_since = self.state.content_missing.filter(|(missed, _)| *missed == version);
                 let (_, since) =

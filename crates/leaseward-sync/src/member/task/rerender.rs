@@ -22,7 +22,7 @@ use crate::limits::{
     BACKOFF_RESET_AFTER, INPUT_FAILURE_GRACE, REPAIR_BACKOFF_MAX, RERENDER_INTERVAL, RESTART_SETTLE_TIME,
 };
 use crate::member::backoff::{Pace, Throttle};
-use crate::member::fetch::Failure;
+use crate::member::fetch::AttemptError;
 use crate::member::prepare::PreparedVersion;
 use crate::member::{WantedSet, WantedVersion};
 
@@ -67,8 +67,8 @@ impl SetTask {
 
     /// Waits briefly for other inputs after a failure that they may end, and returns whether to try again at once. A
     /// moving server has no machine for a moment, and a rejection would halt or roll back a rollout.
-    pub(super) async fn retries_before_report(&mut self, want: &WantedSet, failure: &Failure) -> bool {
-        let may_pass = matches!(failure, Failure::Local(Error::Unusable { .. } | Error::CheckFailed { .. }));
+    pub(super) async fn retries_before_report(&mut self, want: &WantedSet, failure: &AttemptError) -> bool {
+        let may_pass = matches!(failure, AttemptError::Local(Error::Unusable { .. } | Error::CheckFailed { .. }));
         let failed = want.live.filter(|live| self.state.settled != Some(*live)).or(want.staged);
         let Some(failed) = failed.filter(|failed| may_pass && self.inputs.follows(*failed)) else { return false };
 
@@ -102,7 +102,7 @@ impl SetTask {
         want: &WantedSet,
         (goal, mut prepared): (WantedVersion, PreparedVersion),
         opened: &OpenSet,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, AttemptError> {
         self.state.following.version = Some(goal);
         if let Some((files, hook, reason)) = &self.state.following.unloadable
             && (*files, hook) == (prepared.wanted.manifest, &want.spec.reload)
@@ -149,7 +149,7 @@ impl SetTask {
         if let Some(slot) = &slot {
             tokio::select! {
                 biased;
-                () = slot.lost() => return Err(Failure::Source { why: "lost the drain slot".into(), is_answered: false }),
+                () = slot.lost() => return Err(AttemptError::Source { why: "lost the drain slot".into(), is_answered: false }),
                 () = std::future::ready(()) => {}
             }
         }
@@ -195,7 +195,7 @@ impl SetTask {
         want: &WantedSet,
         (goal, prepared): (WantedVersion, &PreparedVersion),
         opened: &OpenSet,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, AttemptError> {
         self.record_rendered(goal, prepared);
         // Frequent changes must neither cause a scan each, nor postpone scans for ever.
         let interval = Duration::from_millis(want.spec.scan_each_ms);
@@ -210,7 +210,7 @@ impl SetTask {
     }
 
     /// Updates the live version's files while another version cannot be installed. Returns why that failed.
-    pub(super) async fn rerender_live_version(&mut self, want: &WantedSet) -> Option<Failure> {
+    pub(super) async fn rerender_live_version(&mut self, want: &WantedSet) -> Option<AttemptError> {
         let opened = self.state.opened.clone()?;
         let live_version = self.state.following.version?;
         if [want.live, self.state.settled].contains(&Some(live_version))

@@ -10,7 +10,7 @@ use tokio::time::{Instant, interval_at};
 use super::{OpenSet, Outcome, SetTask, wanted_manifests};
 use crate::error::Error;
 use crate::limits::{PROGRESS_AFTER, PROGRESS_BYTES_MIN, PROGRESS_REPORT_INTERVAL};
-use crate::member::fetch::{CacheGate, Failure, Fetch, blocking};
+use crate::member::fetch::{AttemptError, CacheGate, Fetch, blocking};
 use crate::member::prepare::{Member, PreparedVersion};
 use crate::member::running::Running;
 use crate::member::{WantedSet, WantedVersion};
@@ -23,7 +23,7 @@ impl SetTask {
         want: &WantedSet,
         staged: WantedVersion,
         opened: &OpenSet,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, AttemptError> {
         if opened.with_disk(|disk| Ok(disk.staged())).await? == Some(staged.number) {
             self.report(SyncState::OnDisk { version: staged.number }).await;
             return Ok(Outcome::Settled);
@@ -45,7 +45,7 @@ impl SetTask {
         want: &WantedSet,
         goal: WantedVersion,
         opened: &OpenSet,
-    ) -> Result<Option<PreparedVersion>, Failure> {
+    ) -> Result<Option<PreparedVersion>, AttemptError> {
         if !self.is_following(goal) {
             // This version's cached template inputs may be older than those of the live files.
             self.inputs.expire(goal);
@@ -83,7 +83,7 @@ impl SetTask {
         goal: WantedVersion,
         fetch: &Fetch,
         progress: &Progress,
-    ) -> Result<Option<PreparedVersion>, Failure> {
+    ) -> Result<Option<PreparedVersion>, AttemptError> {
         let member = self.member(want);
         let started = Instant::now();
         let mut wanted_rx = self.wanted.clone();
@@ -140,7 +140,7 @@ impl SetTask {
         want: &WantedSet,
         prepared: &PreparedVersion,
         opened: &OpenSet,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, AttemptError> {
         self.refuse_to_lose(want, Some(Arc::clone(&prepared.manifest)), opened).await?;
 
         let (member, prepared, opened) = (self.member(want), prepared.clone(), opened.clone());
@@ -157,12 +157,12 @@ impl SetTask {
             // No voter supplied a chunk that had not fit in the cache. That is not the version's fault, and is reported
             // only if it persists.
             Err(error @ Error::BlobMissing { .. }) if !is_all_local => {
-                Err(Failure::Source { why: error.to_string(), is_answered: true })
+                Err(AttemptError::Source { why: error.to_string(), is_answered: true })
             }
             // Nor is the local voter's bad copy, and a rejection could roll back every member. The next attempt uses
             // the other voters.
             Err(error @ (Error::BlobMissing { .. } | Error::BlobCorrupt { .. })) if uses_local_voter => {
-                Err(Failure::Source { why: error.to_string(), is_answered: true })
+                Err(AttemptError::Source { why: error.to_string(), is_answered: true })
             }
             staged => Ok(staged?),
         }

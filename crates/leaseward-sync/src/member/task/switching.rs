@@ -23,7 +23,7 @@ use crate::limits::ROLLBACK_FETCH_TIMEOUT;
 use crate::member::backoff::Pace;
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
-use crate::member::fetch::{Failure, blocking, fetch_now};
+use crate::member::fetch::{AttemptError, blocking, fetch_now};
 use crate::member::hooks::Run;
 use crate::member::prepare::{Member, PreparedVersion, environment};
 use crate::member::{WantedSet, WantedVersion};
@@ -36,11 +36,11 @@ impl SetTask {
         want: &WantedSet,
         (goal, prepared): (WantedVersion, &PreparedVersion),
         opened: &OpenSet,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, AttemptError> {
         // Check again: programs kept writing during the check hook and the drain.
         self.refuse_to_lose(want, Some(Arc::clone(&prepared.manifest)), opened).await?;
         match self.switch(want, goal, opened).await {
-            Err(Failure::Local(Error::Changed { .. })) => {}
+            Err(AttemptError::Local(Error::Changed { .. })) => {}
             done => return done.map(|()| Outcome::Settled),
         }
 
@@ -56,7 +56,7 @@ impl SetTask {
 
     /// Switches to a staged version whose files equal the loaded ones, without a reload. Local edits stay. If the
     /// directory was replaced in the meantime, the attempt starts over.
-    pub(super) async fn renumber(&mut self, opened: &OpenSet) -> Result<Outcome, Failure> {
+    pub(super) async fn renumber(&mut self, opened: &OpenSet) -> Result<Outcome, AttemptError> {
         let done = opened.with_disk(Disk::renumber).await;
         self.state.live = opened.with_disk(|disk| Ok(disk.live())).await?;
         match done {
@@ -69,7 +69,7 @@ impl SetTask {
     }
 
     /// Makes the staged version live and reloads it. Rolls back if the reload fails.
-    async fn switch(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) -> Result<(), Failure> {
+    async fn switch(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) -> Result<(), AttemptError> {
         self.load(want, goal, opened, true).await
     }
 
@@ -80,7 +80,7 @@ impl SetTask {
         goal: WantedVersion,
         opened: &OpenSet,
         switches: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptError> {
         let member = self.member(want);
         let open_set = opened.clone();
         let marker = ReloadMarker::new(&self.dirs);
@@ -153,7 +153,7 @@ impl SetTask {
         }
         self.state.settled = None;
         self.finish(opened, None).await;
-        Err(Failure::Local(error))
+        Err(AttemptError::Local(error))
     }
 
     /// Returns a blocking source for the chunks that a rollback needs and this disk no longer has.
@@ -179,7 +179,7 @@ impl SetTask {
         want: &WantedSet,
         goal: WantedVersion,
         opened: &OpenSet,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, AttemptError> {
         if want.spec.reload.is_some() && ReloadMarker::new(&self.dirs).is_pending() {
             tracing::info!(set = %self.set, version = goal.number,
                 "the last reload did not complete; running it again");
