@@ -8,6 +8,10 @@
 /// The level that this build can read. A new cluster begins with it.
 pub const FEATURE_LEVEL: u32 = 31;
 
+/// The level of the previous release. A rolling upgrade starts from it, and older data is raised to it before any other
+/// write.
+pub const PREVIOUS_LEVEL: u32 = 30;
+
 /// From this level on, only a successor of the last agent ([`crate::session::Incarnation::follows`]) supersedes its
 /// session and has its sweep trusted. Earlier releases chose instance numbers at random.
 pub(crate) const INCARNATIONS_COUNTED: u32 = 2;
