@@ -112,14 +112,14 @@ pub(crate) struct SetUp {
 
 /// A step that failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct StepFailure {
     /// `None` if the shim or the program could not be started, or the limits could not be enforced.
     pub(crate) step: Option<HookStep>,
     pub(crate) outcome: HookOutcome,
     pub(crate) why: String,
 }
 
-impl Failure {
+impl StepFailure {
     pub(crate) fn new(step: HookStep, outcome: HookOutcome, reason: impl Into<String>) -> Self {
         Self { step: Some(step), outcome, why: reason.into() }
     }
@@ -162,7 +162,7 @@ impl ServerResources {
 
     /// Sets up a server's resources, up to and including `pre_start`. If the call is cancelled, everything that may
     /// exist is recorded.
-    pub(crate) async fn up(&self, until: &DeadlineWatch) -> Result<SetUp, Failure> {
+    pub(crate) async fn up(&self, until: &DeadlineWatch) -> Result<SetUp, StepFailure> {
         self.set_up(until).await.inspect_err(|failure| {
             if let Ok(Some(record)) = self.record() {
                 let _ = self.write(&Record { failed_setup: failure.step, ..record });
@@ -170,7 +170,7 @@ impl ServerResources {
         })
     }
 
-    async fn set_up(&self, until: &DeadlineWatch) -> Result<SetUp, Failure> {
+    async fn set_up(&self, until: &DeadlineWatch) -> Result<SetUp, StepFailure> {
         let mut before = self.record()?;
         if before.is_none() && !has_resources(&self.spec, self.order.unit()) {
             return Ok(SetUp::default());
@@ -192,7 +192,7 @@ impl ServerResources {
             (record.order.token == self.order.token || is_plain) && record.reached == SetupStage::PreStart
         });
         if is_set_up && let Some(reason) = self.mount_fault() {
-            return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(reason) });
+            return Err(StepFailure { outcome: HookOutcome::WrongHere, ..StepFailure::launch(reason) });
         }
 
         // Record each stage before it starts, so that a teardown finds whatever a crash leaves.
@@ -212,11 +212,11 @@ impl ServerResources {
 
         let limited = cgroup::limit(&self.order.server, &self.spec.limits);
         let cgroup =
-            limited.map_err(|reason| Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(reason) })?;
+            limited.map_err(|reason| StepFailure { outcome: HookOutcome::WrongHere, ..StepFailure::launch(reason) })?;
         if !is_set_up {
             // A hook may mount through systemd, which the unit's guard allows only meanwhile.
             let by_hook = unit_run.as_ref().filter(|_| self.hook(HookStep::Mount).is_some());
-            let permit = by_hook.map(|run| run.lease().permit_mounts()).transpose().map_err(Failure::launch)?;
+            let permit = by_hook.map(|run| run.lease().permit_mounts()).transpose().map_err(StepFailure::launch)?;
             self.mount_all(&mut record, until).await?;
             drop(permit);
             self.record_setup(&mut record, SetupStage::Addresses)?;
@@ -233,25 +233,26 @@ impl ServerResources {
         if unit_run.is_some() {
             // Only now, so that a failed setup does not stop an instance that it was going to adopt.
             record.unit_run.clone_from(&unit_run);
-            self.write(&record).map_err(Failure::launch)?;
+            self.write(&record).map_err(StepFailure::launch)?;
         }
         Ok(SetUp { cgroup, unit_run })
     }
 
-    async fn prepare_unit(&self) -> Result<Option<UnitRun>, Failure> {
+    async fn prepare_unit(&self) -> Result<Option<UnitRun>, StepFailure> {
         let Work::Server { unit: Some(unit), run_dir, .. } = self.order.work.clone() else { return Ok(None) };
         // A running instance would keep using the directories that the mounts hide.
         let may_adopt = self.spec.mounts.is_empty();
         let prepared = spawn_blocking(move || UnitRun::prepare(&unit, &run_dir, may_adopt)).await;
         let run = prepared.unwrap_or_else(|error| Err(error.to_string()));
-        let run = run.map_err(|reason| Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(reason) })?;
+        let run =
+            run.map_err(|reason| StepFailure { outcome: HookOutcome::WrongHere, ..StepFailure::launch(reason) })?;
         let shim_arguments = self.shim.arguments.iter().map(|argument| argument.display().to_string()).collect();
         Ok(Some(UnitRun { shim_arguments, ..run }))
     }
 
     /// Tears down the recorded resources in reverse order. Every process of the server must be proven dead. After a
     /// failure, the next call continues at the failed step.
-    pub(crate) async fn down(&self) -> Result<(), Failure> {
+    pub(crate) async fn down(&self) -> Result<(), StepFailure> {
         let Some(mut record) = self.record()? else { return Ok(()) };
 
         // Before the lock, which a command in the unit's context holds until it is killed.
@@ -262,7 +263,7 @@ impl ServerResources {
 
         let lock = files::lock(&self.files.lock()).map_err(|error| {
             let reason = format!("the server's shim still holds {}: {error}", self.files.lock().display());
-            Failure::new(HookStep::PostStop, HookOutcome::Transient, reason)
+            StepFailure::new(HookStep::PostStop, HookOutcome::Transient, reason)
         })?;
         // Kill any hook that an earlier agent left running.
         let ended = kill_leftovers(self.files.hook()).await;
@@ -293,7 +294,7 @@ impl ServerResources {
     }
 
     /// Runs `post_start`, unless it was run for this run of the server.
-    pub(crate) async fn run_post_start(&self, until: &DeadlineWatch) -> Result<(), Failure> {
+    pub(crate) async fn run_post_start(&self, until: &DeadlineWatch) -> Result<(), StepFailure> {
         let Some(mut record) = self.record()?.filter(|record| !record.greeted) else { return Ok(()) };
         self.hook_if_any(HookStep::PostStart, Some(until)).await?;
         record.greeted = true;
@@ -303,7 +304,7 @@ impl ServerResources {
     }
 
     /// Runs `pre_stop` if this is the `first` time, and waits for whatever hook still runs.
-    pub(crate) async fn run_pre_stop(&self, first: bool, until: &DeadlineWatch) -> Result<(), Failure> {
+    pub(crate) async fn run_pre_stop(&self, first: bool, until: &DeadlineWatch) -> Result<(), StepFailure> {
         if first {
             self.hook_if_any(HookStep::PreStop, Some(until)).await?;
         }
@@ -311,9 +312,9 @@ impl ServerResources {
         Ok(())
     }
 
-    fn record_setup(&self, record: &mut Record, reached: SetupStage) -> Result<(), Failure> {
+    fn record_setup(&self, record: &mut Record, reached: SetupStage) -> Result<(), StepFailure> {
         record.reached = reached;
-        self.write(record).map_err(Failure::launch)
+        self.write(record).map_err(StepFailure::launch)
     }
 
     /// Records the progress of a teardown. A failed write is only logged: a stale record merely repeats a completed
@@ -330,7 +331,7 @@ impl ServerResources {
         files::write(&path, record).map_err(|e| format!("write {}: {e}", path.display()))
     }
 
-    fn record(&self) -> Result<Option<Record>, Failure> {
+    fn record(&self) -> Result<Option<Record>, StepFailure> {
         record(&self.files).map_err(|reason| transient(HookStep::PostStop, reason))
     }
 
@@ -339,7 +340,7 @@ impl ServerResources {
     }
 
     /// Runs the hook of a step; returns whether there is one.
-    async fn hook_if_any(&self, step: HookStep, until: Option<&DeadlineWatch>) -> Result<bool, Failure> {
+    async fn hook_if_any(&self, step: HookStep, until: Option<&DeadlineWatch>) -> Result<bool, StepFailure> {
         let Some(hook) = self.hook(step) else { return Ok(false) };
         let mut argv = hook.argv().to_vec();
         argv.push(step.name().to_owned());
@@ -374,7 +375,7 @@ impl ServerResources {
         step: HookStep,
         argv: Vec<String>,
         until: Option<&DeadlineWatch>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), StepFailure> {
         let label = format!("{} {}", program_name(&argv), argv.last().map_or("", String::as_str));
         self.run(Program { label, ..self.builtin(step, argv, until) }, until).await
     }
@@ -401,7 +402,7 @@ impl ServerResources {
     }
 
     /// Runs the `stop` action of an OCF resource whose run ended without a successful one.
-    pub(crate) async fn stop_ocf_resource(&self, cleanup: Cleanup) -> Result<(), Failure> {
+    pub(crate) async fn stop_ocf_resource(&self, cleanup: Cleanup) -> Result<(), StepFailure> {
         let record = self.files.ocf();
         if matches!(record.try_exists(), Ok(false)) {
             return Ok(());
@@ -415,10 +416,10 @@ impl ServerResources {
         self.run(program, None).await
     }
 
-    async fn run(&self, program: Program, until: Option<&DeadlineWatch>) -> Result<(), Failure> {
+    async fn run(&self, program: Program, until: Option<&DeadlineWatch>) -> Result<(), StepFailure> {
         let _guard = self.hook_lock.lock().await;
         let step = program.step;
-        program.run(until.cloned()).await.map_err(|failed| Failure::new(step, failed.outcome, failed.why))
+        program.run(until.cloned()).await.map_err(|failed| StepFailure::new(step, failed.outcome, failed.why))
     }
 
     /// Returns the operation ID of a step, which is the same for each retry.
@@ -453,8 +454,8 @@ impl ServerResources {
     }
 }
 
-fn transient(step: HookStep, reason: String) -> Failure {
-    Failure::new(step, HookOutcome::Transient, reason)
+fn transient(step: HookStep, reason: String) -> StepFailure {
+    StepFailure::new(step, HookOutcome::Transient, reason)
 }
 
 /// Returns a server's record, if any of its resources may exist.
@@ -482,7 +483,7 @@ pub(crate) fn has_resources(spec: &ServerSpec, unit: Option<&str>) -> bool {
 }
 
 /// Proves that the recorded run of a unit has ended. The exit of its init proves nothing.
-async fn end_unit(record: Option<&Record>) -> Result<(), Failure> {
+async fn end_unit(record: Option<&Record>) -> Result<(), StepFailure> {
     let Some(run) = record.and_then(|record| record.unit_run.clone()) else { return Ok(()) };
     let ended = spawn_blocking(move || run.end()).await;
     ended.unwrap_or_else(|error| Err(error.to_string())).map_err(|reason| transient(HookStep::PostStop, reason))

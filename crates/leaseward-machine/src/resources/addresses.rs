@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{FenceLevel, FloatingAddress, HookStep};
 
-use super::{DeadlineWatch, Failure, ServerResources};
+use super::{DeadlineWatch, ServerResources, StepFailure};
 use crate::address::AddressError;
 use crate::hook::outcome::HookOutcome;
 use crate::limits::{ADDRESS_CONFLICT_TIMEOUT, ADDRESSES_PROBED_MAX};
@@ -16,7 +16,7 @@ use crate::os::clock::BootInstant;
 
 impl ServerResources {
     /// Claims the server's addresses, with the `address_add` hook or the built-in step.
-    pub(super) async fn claim_addresses(&self, until: &DeadlineWatch) -> Result<(), Failure> {
+    pub(super) async fn claim_addresses(&self, until: &DeadlineWatch) -> Result<(), StepFailure> {
         if self.hook_if_any(HookStep::AddressAdd, Some(until)).await? {
             return Ok(());
         }
@@ -35,7 +35,7 @@ impl ServerResources {
         self.addresses
             .extend(&server, deadline)
             .await
-            .map_err(|error| Failure::new(HookStep::AddressAdd, HookOutcome::Transient, error.to_string()))
+            .map_err(|error| StepFailure::new(HookStep::AddressAdd, HookOutcome::Transient, error.to_string()))
     }
 
     /// Claims one address. If the deadline passes during the wait for a former owner, but has been extended meanwhile,
@@ -45,7 +45,7 @@ impl ServerResources {
         server: &ServerName,
         address: &FloatingAddress,
         until: &DeadlineWatch,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), StepFailure> {
         let address = fenced(address, self.spec.requires_fence);
         let retry_until = BootInstant::now() + ADDRESS_CONFLICT_TIMEOUT;
         loop {
@@ -56,7 +56,7 @@ impl ServerResources {
             let cancelled = until.wait_for(|at| *at == BootInstant(0));
             let claimed = tokio::select! {
                 claimed = claim => claimed,
-                _ = cancelled => return Err(Failure::new(HookStep::AddressAdd, HookOutcome::TryLater, "cancelled")),
+                _ = cancelled => return Err(StepFailure::new(HookStep::AddressAdd, HookOutcome::TryLater, "cancelled")),
             };
             let Err(error) = claimed else { return Ok(()) };
             let may_retry = deadline < *until.borrow() && BootInstant::now() < retry_until;
@@ -64,18 +64,18 @@ impl ServerResources {
                 continue;
             }
             let outcome = if error.is_retryable() { HookOutcome::Transient } else { HookOutcome::WrongHere };
-            return Err(Failure::new(HookStep::AddressAdd, outcome, format!("{}: {error}", error.code())));
+            return Err(StepFailure::new(HookStep::AddressAdd, outcome, format!("{}: {error}", error.code())));
         }
     }
 
     /// Releases the server's addresses, with the `address_del` hook or the built-in step.
-    pub(super) async fn release_addresses(&self) -> Result<(), Failure> {
+    pub(super) async fn release_addresses(&self) -> Result<(), StepFailure> {
         if self.hook_if_any(HookStep::AddressDel, None).await? {
             return Ok(());
         }
         let Some(server) = self.server() else { return Ok(()) };
         let to_failure = |error: AddressError| {
-            Failure::new(HookStep::AddressDel, HookOutcome::Transient, format!("{}: {error}", error.code()))
+            StepFailure::new(HookStep::AddressDel, HookOutcome::Transient, format!("{}: {error}", error.code()))
         };
         self.addresses.release(&server).await.map_err(to_failure)?;
         self.addresses.check_released(&server, &self.spec.addresses).map_err(to_failure)

@@ -6,14 +6,14 @@
 
 use leaseward_state::server::{HookStep, ServerSpec};
 
-use super::Failure;
+use super::StepFailure;
 use crate::hook::outcome::HookOutcome;
 
 /// Returns the spec with which to retry the `stuck` step. `failed_setup` is the step at which the start failed, if any.
 pub(crate) fn corrected(
     current: &ServerSpec,
     newer: &ServerSpec,
-    stuck: &Failure,
+    stuck: &StepFailure,
     failed_setup: Option<HookStep>,
 ) -> ServerSpec {
     let mut spec = current.clone();
@@ -71,7 +71,7 @@ mod tests {
                 let hooks = hooks.map(|(step, program)| (step, Hook { command: vec![program.into()], timeout_ms: 1 }));
                 ServerSpec { hooks: hooks.collect(), directory: Some(command.into()), ..ServerSpec::new([command]) }
             };
-            let stuck = Failure::new(steps[1], HookOutcome::Transient, "");
+            let stuck = StepFailure::new(steps[1], HookOutcome::Transient, "");
             let actual = corrected(&spec("old", own), &spec("new", newer), &stuck, has_failed.then_some(steps[0]));
             assert_eq!(actual, spec("old", expected), "{steps:?} {own} {newer}");
         }

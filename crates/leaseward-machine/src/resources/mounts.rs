@@ -16,7 +16,7 @@ use leaseward_state::text::{public_reason, without_credentials};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{DeadlineWatch, Failure, Record, ServerResources, transient};
+use super::{DeadlineWatch, Record, ServerResources, StepFailure, transient};
 use crate::hook::kill_leftovers;
 use crate::hook::outcome::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
@@ -110,7 +110,11 @@ impl Record {
 
 impl ServerResources {
     /// Prepares the mounts that an earlier instance could not release for this one. The setup then finds them mounted.
-    pub(super) async fn take_over_mounts(&self, earlier: &mut Record, until: &DeadlineWatch) -> Result<(), Failure> {
+    pub(super) async fn take_over_mounts(
+        &self,
+        earlier: &mut Record,
+        until: &DeadlineWatch,
+    ) -> Result<(), StepFailure> {
         let ended = kill_leftovers(self.files.hook()).await;
         ended.map_err(|reason| transient(HookStep::Mount, format!("an earlier hook {reason}")))?;
 
@@ -118,7 +122,7 @@ impl ServerResources {
         let table = table().map_err(|e| transient(HookStep::Mount, format!("read the mount table: {e}")))?;
         let mut expected = earlier.mounts.iter().flatten().filter_map(|mount| mount.expected.as_ref());
         if let Some(reason) = expected.find_map(|mount| mount.read_only_fault(&table)) {
-            return Err(Failure::new(HookStep::Mount, HookOutcome::WrongHere, reason));
+            return Err(StepFailure::new(HookStep::Mount, HookOutcome::WrongHere, reason));
         }
 
         // New options apply as far as the file system can change them while it is mounted.
@@ -128,7 +132,7 @@ impl ServerResources {
             if recorded_mounts(earlier).iter().any(has_changed) && table.iter().any(is_mounted) {
                 let options = [&["remount".to_owned(), "rw".to_owned()], &mount.options[..]].concat();
                 let command = mount_command(&Mount { options, ..mount.clone() });
-                if let Err(Failure { why, .. }) = self.run_builtin(HookStep::Mount, command, Some(until)).await {
+                if let Err(StepFailure { why, .. }) = self.run_builtin(HookStep::Mount, command, Some(until)).await {
                     warn!(server = %self.order.server, at = mount.at, why = public_reason(&why), "the mount keeps its earlier options");
                 }
             }
@@ -154,7 +158,7 @@ impl ServerResources {
 
     /// Mounts everything, with the `mount` hook or the built-in step. Each mount is recorded before it begins, and
     /// again once it exists.
-    pub(super) async fn mount_all(&self, record: &mut Record, until: &DeadlineWatch) -> Result<(), Failure> {
+    pub(super) async fn mount_all(&self, record: &mut Record, until: &DeadlineWatch) -> Result<(), StepFailure> {
         if self.hook(HookStep::Mount).is_some() {
             for mount in &self.spec.mounts {
                 self.record_mount(record, mount, None)?;
@@ -176,9 +180,9 @@ impl ServerResources {
         Ok(())
     }
 
-    async fn mount(&self, record: &mut Record, mount: &Mount, until: &DeadlineWatch) -> Result<(), Failure> {
+    async fn mount(&self, record: &mut Record, mount: &Mount, until: &DeadlineWatch) -> Result<(), StepFailure> {
         let failed =
-            |outcome, reason: String| Failure::new(HookStep::Mount, outcome, format!("{}: {reason}", mount.at));
+            |outcome, reason: String| StepFailure::new(HookStep::Mount, outcome, format!("{}: {reason}", mount.at));
         let transient = |reason: String| failed(HookOutcome::Transient, reason);
         let read = || table().map_err(|e| transient(format!("read the mount table: {e}")));
         let at = resolve_point(&mount.at);
@@ -215,7 +219,7 @@ impl ServerResources {
         Err(failed(HookOutcome::Unknown, format!("mounted, but {} is not in the mount table", at.display())))
     }
 
-    fn record_mount(&self, record: &mut Record, mount: &Mount, entry: Option<&Mounted>) -> Result<(), Failure> {
+    fn record_mount(&self, record: &mut Record, mount: &Mount, entry: Option<&Mounted>) -> Result<(), StepFailure> {
         if let Some(mounts) = &mut record.mounts {
             mounts.retain(|mount_record| mount_record.at != mount.at);
             let seen = entry.map(|entry| (entry.point.clone(), entry.identity()));
@@ -225,14 +229,14 @@ impl ServerResources {
     }
 
     /// Records the mounts with which the server starts.
-    pub(super) fn expect_mounts(&self, record: &mut Record) -> Result<(), Failure> {
+    pub(super) fn expect_mounts(&self, record: &mut Record) -> Result<(), StepFailure> {
         let Some(mounts) = record.mounts.as_mut().filter(|mounts| !mounts.is_empty()) else { return Ok(()) };
-        let table = table().map_err(|e| Failure::launch(format!("read the mount table: {e}")))?;
+        let table = table().map_err(|e| StepFailure::launch(format!("read the mount table: {e}")))?;
         for mount in mounts {
             let top = mount.seen.as_ref().and_then(|(point, _)| table.iter().rfind(|entry| entry.point == *point));
             mount.expected = top.map(ExpectedMount::from_mounted);
         }
-        self.write(record).map_err(Failure::launch)
+        self.write(record).map_err(StepFailure::launch)
     }
 
     /// Describes a mount that was lost, replaced, made read-only or shut down. What cannot be read is no fault. Blocks.
@@ -253,7 +257,7 @@ impl ServerResources {
 
     /// Unmounts everything in reverse order, with the `unmount` hook or the built-in step. Waits until the mount table
     /// proves it.
-    pub(super) async fn unmount_all(&self, record: &Record) -> Result<(), Failure> {
+    pub(super) async fn unmount_all(&self, record: &Record) -> Result<(), StepFailure> {
         // A disk that another server has too is released by the last of them.
         let neighbours = Neighbours::of(&self.files);
         let must_stay = |mount: &Mount| neighbours.shares(mount) == Some(true);
@@ -282,7 +286,7 @@ impl ServerResources {
 
     /// Unmounts one file system, or with `by_hook` only checks that it is gone. Returns the paths at which it was
     /// mounted.
-    async fn unmount(&self, target: &UnmountTarget<'_>, by_hook: bool) -> Result<Vec<PathBuf>, Failure> {
+    async fn unmount(&self, target: &UnmountTarget<'_>, by_hook: bool) -> Result<Vec<PathBuf>, StepFailure> {
         let stuck = |reason: String| stuck_at(&target.point, reason);
         let mut points = vec![target.point.clone()];
         let mut remaining = MOUNTS_STACKED_MAX;
@@ -345,8 +349,8 @@ fn shutdown_fault(mounted: &Mounted) -> Option<String> {
         .then(|| format!("the file system at {} has shut down", mounted.point.display()))
 }
 
-fn stuck_at(at: &Path, reason: String) -> Failure {
-    Failure::new(HookStep::Unmount, HookOutcome::NeedsFence, format!("{}: {reason}", at.display()))
+fn stuck_at(at: &Path, reason: String) -> StepFailure {
+    StepFailure::new(HookStep::Unmount, HookOutcome::NeedsFence, format!("{}: {reason}", at.display()))
 }
 
 async fn holders_of(point: &Path) -> String {

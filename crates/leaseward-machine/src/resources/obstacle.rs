@@ -8,7 +8,7 @@ use leaseward_os::spawn_blocking;
 use leaseward_state::server::{HookStep, OcfResource, ServerKind, ServerStatus};
 
 use super::mount::{Mounted, holders, resolve_point, table};
-use super::{Failure, Record, ServerResources};
+use super::{Record, ServerResources, StepFailure};
 use crate::hook::outcome::HookOutcome;
 use crate::os::storage_probe;
 
@@ -41,17 +41,17 @@ fn remaining_mounts(record: &Record) -> Vec<(PathBuf, Mounted)> {
 
 impl ServerResources {
     /// Fails if a recorded mount is dead. Only a new mount can repair that, so no run may keep it.
-    pub(super) async fn require_live_mounts(&self, record: &Record) -> Result<(), Failure> {
+    pub(super) async fn require_live_mounts(&self, record: &Record) -> Result<(), StepFailure> {
         if record.seen_mounts().next().is_none() {
             return Ok(());
         }
         let record = record.clone();
         let dead = find_dead(move || remaining_mounts(&record)).await;
-        dead.map_or(Ok(()), |(_, why)| Err(Failure::new(HookStep::Mount, HookOutcome::WrongHere, why)))
+        dead.map_or(Ok(()), |(_, why)| Err(StepFailure::new(HookStep::Mount, HookOutcome::WrongHere, why)))
     }
 
     /// Returns what is behind the failure of a teardown, if a reset may be needed.
-    pub(crate) async fn obstacle(&self, failure: &Failure) -> Option<Obstacle> {
+    pub(crate) async fn obstacle(&self, failure: &StepFailure) -> Option<Obstacle> {
         let record = self.record().ok()??;
         let active = match self.spec.options().kind {
             ServerKind::Ocf(resource) if self.files.ocf().exists() => Some(resource),

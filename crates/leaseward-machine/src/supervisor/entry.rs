@@ -19,7 +19,7 @@ use crate::os::file_limit;
 use crate::os::process::Pidfd;
 use crate::resources::obstacle::Obstacle;
 use crate::resources::{
-    Failure, {self},
+    StepFailure, {self},
 };
 use crate::shim::launch::Running;
 use crate::shim::link::Link;
@@ -50,13 +50,13 @@ pub(crate) enum Verdict {
 
 /// A background task's message to the event loop, about one run.
 pub(super) enum Notice {
-    Launched(Result<Running, Failure>),
+    Launched(Result<Running, StepFailure>),
     /// The result of `post_start`, which runs after the first successful health check.
-    PostStartDone(Result<(), Failure>),
+    PostStartDone(Result<(), StepFailure>),
     /// `pre_stop` failed.
-    PreStopFailed(Failure),
+    PreStopFailed(StepFailure),
     /// The result of an attempt to tear down the server's resources, and what is behind a failure.
-    TeardownDone(Result<(), Failure>, Option<Obstacle>),
+    TeardownDone(Result<(), StepFailure>, Option<Obstacle>),
     TeardownDue,
     Checked(Result<(), String>, Verdict),
     /// A mount that had a fault is intact again.
@@ -163,7 +163,7 @@ pub(super) enum State {
     Ending {
         exit_report: ExitReport,
         /// The last failure of the teardown.
-        stuck: Option<Failure>,
+        stuck: Option<StepFailure>,
         backoff: Backoff,
         /// Since when only mounts have been left.
         mounts_left_since: Option<BootInstant>,
@@ -272,7 +272,7 @@ impl Entry {
     /// Returns why the teardown of a dead server is failing, if it is.
     pub(super) fn stuck(&self) -> Option<String> {
         match &self.state {
-            State::Ending { stuck, .. } => stuck.as_ref().map(Failure::describe),
+            State::Ending { stuck, .. } => stuck.as_ref().map(StepFailure::describe),
             _ => None,
         }
     }

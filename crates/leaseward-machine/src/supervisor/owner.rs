@@ -47,7 +47,7 @@ use crate::files::{Files, TokenRecord};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::{FORMER_SERVER_RETENTION_MIN, NOTICES_WAITING_MAX, STOP_MARGIN, SURVIVOR_SEARCH_INTERVAL};
 use crate::os::clock::BootInstant;
-use crate::resources::{Failure, ServerResources};
+use crate::resources::{ServerResources, StepFailure};
 use crate::shim::launch::Program;
 use crate::shim::launch::spares::Spares;
 use crate::shim::protocol::Request;
@@ -398,7 +398,10 @@ impl Owner {
             if let Some(armed) = armed
                 && let Err(why) = armed.await
             {
-                return Notice::Launched(Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) }));
+                return Notice::Launched(Err(StepFailure {
+                    outcome: HookOutcome::WrongHere,
+                    ..StepFailure::launch(why)
+                }));
             }
             Notice::Launched(launch_in(&spares, order, &log, resources, &until, inherited).await)
         });

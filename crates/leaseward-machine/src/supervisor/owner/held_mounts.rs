@@ -18,7 +18,7 @@ use crate::error::Error;
 use crate::files::Files;
 use crate::limits::HELD_MOUNTS_PATIENCE;
 use crate::os::clock::BootInstant;
-use crate::resources::Failure;
+use crate::resources::StepFailure;
 use crate::supervisor::SupervisorEventKind;
 use crate::supervisor::entry::{Entry, ExitReport, MountsFate, State};
 use crate::supervisor::state_file::NodeManagerState;
@@ -43,7 +43,7 @@ fn held_mounts(entry: &Entry) -> Option<HeldMounts> {
         MountsFate::Passed if entry.stop.is_none() => false,
         MountsFate::Passed | MountsFate::Undecided => *since + HELD_MOUNTS_PATIENCE <= BootInstant::now(),
     };
-    let why = stuck.as_ref().filter(|_| is_due).map(|Failure { why, .. }| why.clone());
+    let why = stuck.as_ref().filter(|_| is_due).map(|StepFailure { why, .. }| why.clone());
     Some(HeldMounts { token: entry.token, why, failure: failure(entry, exit_report) })
 }
 

@@ -26,7 +26,7 @@ use crate::limits::{SHIM_LINGER, TRY_LATER_PAUSE};
 use crate::os::clock::BootInstant;
 use crate::os::process::{Pidfd, ProcessId};
 use crate::resources::{
-    Failure, {self},
+    StepFailure, {self},
 };
 use crate::shim::context::Context;
 use crate::shim::launch::{
@@ -215,7 +215,7 @@ impl Owner {
         }
     }
 
-    fn not_launched(&mut self, server: &ServerName, failure: Failure) {
+    fn not_launched(&mut self, server: &ServerName, failure: StepFailure) {
         // 127 is the shell's exit code for a command that was not found.
         let certificate = self.certificate(server, BootInstant::now(), Exit::Code(127));
         let Some(entry) = self.entries.get_mut(server) else {

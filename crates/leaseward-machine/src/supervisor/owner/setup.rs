@@ -28,7 +28,7 @@ use crate::os::clock::BootInstant;
 use crate::resources::correction::corrected;
 use crate::resources::obstacle::Obstacle;
 use crate::resources::{
-    DeadlineWatch, Failure, Record, ServerResources, {self},
+    DeadlineWatch, Record, ServerResources, StepFailure, {self},
 };
 use crate::shim::launch::spares::Spares;
 use crate::shim::launch::{
@@ -113,7 +113,7 @@ impl Owner {
     pub(super) fn teardown_done(
         &mut self,
         server: &ServerName,
-        outcome: Result<(), Failure>,
+        outcome: Result<(), StepFailure>,
         obstacle: Option<Obstacle>,
     ) {
         let Some(entry) = self.entries.get_mut(server) else {
@@ -166,7 +166,7 @@ impl Owner {
         });
     }
 
-    pub(super) fn emit_stuck(&self, server: &ServerName, failure: Failure) {
+    pub(super) fn emit_stuck(&self, server: &ServerName, failure: StepFailure) {
         let step = failure.step.unwrap_or(HookStep::PostStop);
         warn!(%server, step = step.name(), why = public_reason(&failure.why), "server stop step failed");
         self.emit(server, SupervisorEventKind::Stuck { step, why: failure.why });
@@ -209,7 +209,7 @@ impl Owner {
         self.send_later(server, run, async move { Notice::PostStartDone(resources.run_post_start(&until).await) });
     }
 
-    pub(super) fn post_start_done(&mut self, server: &ServerName, outcome: Result<(), Failure>) {
+    pub(super) fn post_start_done(&mut self, server: &ServerName, outcome: Result<(), StepFailure>) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
@@ -237,12 +237,12 @@ impl Owner {
     }
 
     /// Records and reports why a run failed.
-    pub(super) fn record_failure(&mut self, server: &ServerName, failure: Failure) {
+    pub(super) fn record_failure(&mut self, server: &ServerName, failure: StepFailure) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
         entry.failure_reason = Some(failure.describe());
-        let Failure { step, outcome, why } = failure;
+        let StepFailure { step, outcome, why } = failure;
         warn!(%server, token = %entry.token, why = public_reason(&why), "server start step failed");
         entry.outcome = Some(outcome);
         match step {
@@ -289,11 +289,15 @@ fn only_mounts_left(record: Result<Option<Record>, String>) -> Option<BootInstan
 }
 
 /// Returns the error for the callers that wait for a failed start.
-pub(super) fn refusal(server: &ServerName, entry: &Entry, failure: Failure) -> Box<dyn Fn() -> Error + Send + Sync> {
+pub(super) fn refusal(
+    server: &ServerName,
+    entry: &Entry,
+    failure: StepFailure,
+) -> Box<dyn Fn() -> Error + Send + Sync> {
     let (server, stopping) = (server.to_string(), entry.stop.is_some());
     Box::new(move || {
         let server = server.clone();
-        let Failure { step, outcome, why } = failure.clone();
+        let StepFailure { step, outcome, why } = failure.clone();
         match step {
             _ if stopping => Error::Stopping { server },
             Some(step) => Error::Hook { server, step, outcome, why },
@@ -315,7 +319,7 @@ pub(super) async fn launch_in(
     resources: Option<ServerResources>,
     until: &DeadlineWatch,
     inherited: InheritedTimeouts,
-) -> Result<Running, Failure> {
+) -> Result<Running, StepFailure> {
     if let Work::Server { spec, .. } = &order.work
         && spares.program.unfenced
         && spec.requires_fence > FenceLevel::F0
@@ -323,7 +327,7 @@ pub(super) async fn launch_in(
         let (required, code) = (spec.requires_fence, Code::NamespacesForbidden.as_str());
         let reason =
             format!("the server requires fence level {required}, but this machine forbids namespaces ({code})");
-        return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(reason) });
+        return Err(StepFailure { outcome: HookOutcome::WrongHere, ..StepFailure::launch(reason) });
     }
 
     // Set up the resources before the server starts. A failure leaves their teardown to the event loop.
@@ -336,14 +340,14 @@ pub(super) async fn launch_in(
     }
 
     let log = files::open_log_or_discard(shim_log, SHIM_LOG_BYTES_MAX).await;
-    let log = log.map_err(|e| Failure::launch(format!("open /dev/null: {e}")))?;
+    let log = log.map_err(|e| StepFailure::launch(format!("open /dev/null: {e}")))?;
 
     // The deadline may have been extended meanwhile.
     order.deadline = *until.borrow();
     if order.deadline == BootInstant(0) {
-        return Err(Failure::launch("the start was cancelled"));
+        return Err(StepFailure::launch("the start was cancelled"));
     }
     let pool = Arc::clone(spares);
     spawn(async move { pool.refill_soon().await });
-    launch::server(spares, &order, log).await.map_err(Failure::launch)
+    launch::server(spares, &order, log).await.map_err(StepFailure::launch)
 }
