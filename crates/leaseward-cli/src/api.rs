@@ -430,7 +430,7 @@ fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {
     match serde_json::from_slice::<ProblemBody>(bytes) {
         Ok(ProblemBody { problem, reason, .. }) => {
             let mut diagnostic = Diagnostic::new(&problem.code, &problem.detail);
-            diagnostic.reason = reason.or_else(|| crate::legacy::reason(&problem));
+            diagnostic.reason = reason;
             let hint = problem.retry_after_ms.filter(|_| problem.code == Code::Overloaded);
             diagnostic.retry_after_ms = hint.and_then(|millis| millis.try_into().ok());
             // A leader that has lost its quorum is not worth suggesting.
@@ -458,16 +458,14 @@ pub(crate) fn not_found_as_none<T>(response: Result<T, Diagnostic>) -> Result<Op
 #[cfg(test)]
 mod tests {
     use leaseward_http::internal::Reason;
-    use leaseward_http::model::AdoptFiles;
     use serde_json::json;
 
     use super::*;
 
     #[test]
-    fn reason_comes_from_its_key_or_from_the_text_of_an_older_node() {
+    fn reason_comes_from_its_key() {
         for (detail, key, expected) in [
             ("reworded", Some("empty_tree"), Some(Reason::EmptyTree)),
-            (AdoptFiles::UNLESS_MEANT, None, Some(Reason::EmptyTree)),
             ("other", Some("later"), Some(Reason::Unknown)),
             ("other", None, None),
         ] {

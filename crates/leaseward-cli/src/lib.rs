@@ -19,7 +19,6 @@ mod desired;
 mod dry_run;
 mod help;
 mod kv;
-mod legacy;
 mod notify;
 mod output;
 #[cfg(test)]

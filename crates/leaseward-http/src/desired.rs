@@ -19,6 +19,11 @@ use leaseward_sync::patterns::Patterns;
 use serde::Serialize;
 use serde_json::Value;
 
+pub use self::delegation::fence_warning;
+pub use self::schema::json_schema;
+pub use self::secrets::{assume_hidden_values, mask_secrets};
+pub use self::validate::{LoadedSpec, SpecReport, SpecSource, validate_specs};
+pub use self::variables::variable_warning;
 use crate::config::spec::SetPolicy;
 use crate::limits::{SPEC_SEPARATORS_MAX, SPEC_TEXT_BYTES_MAX};
 use crate::model::policy_file::PolicyFile;
@@ -261,5 +266,22 @@ impl Spec {
                 Self::Timer(TimerFile::from_stored(&spec, Some(&extension)))
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_spec_refuses_an_unknown_key() {
+        let text = "later = 1";
+        let problems = [
+            TimerFile::from_toml(text).err(),
+            ServiceFile::from_toml(text).err(),
+            ServerFile::from_toml(text).err(),
+            SetPolicy::from_toml(text).err(),
+        ];
+        assert_eq!(problems.map(|problem| problem.unwrap().code), ["LW0103"; 4]);
     }
 }

@@ -24,8 +24,10 @@ mod capabilities;
 mod config;
 mod console;
 mod content;
-mod desired;
+pub mod desired;
 mod extract;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod kv;
 mod leasing;
 mod legacy;
@@ -46,24 +48,26 @@ mod timer;
 mod view;
 
 pub use api::Api;
+pub use config::explain::needs_takeover;
 pub use content::{Backup, Base, Content, ContentError, Ready};
-pub use desired::delegation::fence_warning;
+pub use desired::fence_warning;
 pub use extract::can_be_tried;
-pub use leaseward_core::internal::problems::{open_access_warning, reload_warning};
-pub use legacy::server::server;
-pub use listener::embedded::{HttpServer, serve_embedded};
+pub use kv::import::BATCH_LEASES_MAX;
+pub use kv::view::key_text;
+pub use leaseward_core::internal::problems::open_access_warning;
+pub use listener::embedded::{HttpServer, serve_embedded, serve_with_embedded_node};
 pub use listener::local::serve_local;
-pub use listener::{router, serve};
+pub use listener::serve;
+pub use listener::unopened::{serve_unopened, serve_unopened_local};
 pub use openapi::document;
-pub use server::view::phase;
-pub use view::describe::describe;
-pub use view::{Remaining, lease, machine, session};
+pub use server::spec::convert::inherited_timeouts;
+pub use timer::spec::{crontab_warnings, timer_warnings};
 
 /// Unstable types for the CLI. Unlike the released types of the same names in [`model`], these can gain fields.
 #[doc(hidden)]
 pub mod internal {
     #[cfg(feature = "fuzzing")]
-    pub mod fuzzing;
+    pub use crate::fuzzing;
 
     pub use leaseward_core::internal::check_zone;
     pub use leaseward_core::internal::problems::reload_warning_among;

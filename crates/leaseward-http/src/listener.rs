@@ -187,7 +187,7 @@ fn with_timeout(body: Incoming) -> Body {
 /// Returns a router for the API and the console, with access control and the common response headers.
 ///
 /// A router cannot see its connections. Only [`crate::serve`] checks the local user and the `Host` header.
-pub fn router(api: Api) -> Router {
+fn router(api: Api) -> Router {
     let (router, document) = crate::openapi::routes().split_for_parts();
     api.shared.metrics.add_routes(document.paths.paths.keys());
     let document = Arc::new(crate::openapi::finish(document));

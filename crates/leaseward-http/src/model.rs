@@ -27,9 +27,10 @@ pub(crate) mod sign_in;
 mod text;
 mod tls;
 pub mod toml_file;
-pub(crate) mod transaction;
+mod transaction;
 
 pub use access::{CreateToken, Identity, RevokeToken, Token, TokenDetails, TokenList};
+pub use backup::{BackupSurvey, NodeBackups, ScheduledBackup};
 pub use cluster::{ClusterProblem, ClusterStatus, Count, Health, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 pub use event::{Compacted, EventList, EventRecord, Snapshot};
 pub use explain::{Explanation, Fact, Hint};
@@ -40,34 +41,41 @@ pub use lease::{
     RenewedOne, Revoke, Session, SessionList, SessionOwner, Waiter,
 };
 pub use leasing::{DatabaseProblem, Leasing, NodeStats, StatusReport};
-pub use machine::{ConfirmDead, Cordon, CordonShown, LabelMachine, LabelReport, Machine, MachineList};
+pub use machine::{ConfirmDead, Cordon, CordonShown, DrainMachine, LabelMachine, LabelReport, Machine, MachineList};
 pub use operation::{Operation, OperationList, OperationPhase, OperationStep, OperationWait};
-pub use policy::{BeginPause, LeasePolicy, Pause, Policy};
-pub use problem::Problem;
+pub use policy::{BeginPause, KeyPolicy, LeasePolicy, Pause, Policy};
+pub use policy_file::PolicyFile;
+pub use problem::{Problem, ProblemBody, Reason};
+pub use sign_in::{ConsoleLink, ConsoleSignIn, CreateConsoleLink};
 pub use text::{BadDuration, Duration, Time, Wide};
 pub use tls::{
     CaRecord, CertificateRecord, CreateJoinToken, InitCa, JoinToken, JoinTokenList, OwnCa, RenewCertificates,
     RequireTls, RevokeCertificate, RotateCa, TlsStatus,
 };
-pub use transaction::{Condition, Outcome, TransactionResult};
+pub use transaction::{Change, Condition, Outcome, Transaction, TransactionResult};
 
+pub use crate::apply::model::{ApplyPlan, ApplyProgress, ApplySpecs, CompareSpecs, SpecChange, SpecComparison};
 pub use crate::config::model::rollout::{PinView, Resync, RolloutView, SteerRollout, SteerWord, Unpin};
 pub use crate::config::model::{
-    AdoptFiles, BlobName, ChangeFiles, ConfigDiff, ConfigVersion, ConfigVersionList, FileChange, FileDiff,
-    FileDiffKind, FileEntry, FileKind, ManifestListing, MemberSync, MemberSyncList, MissingBlobs, ProgramSync, Publish,
-    PublishSize, Rollback, RunningStep, SyncPhase, TakenBack, entries,
+    AdoptFiles, BlobName, ChangeFiles, ConfigDiff, ConfigSet, ConfigSetList, ConfigVersion, ConfigVersionList,
+    FileChange, FileDiff, FileDiffKind, FileEntry, FileKind, ManifestListing, MemberSync, MemberSyncList, MissingBlobs,
+    ProgramSync, Publish, PublishSize, Rollback, RunningStep, SyncPhase, TakenBack, entries,
 };
-pub use crate::config::spec::{DrainWord, DriftWord, LayoutWord, RolloutFile};
-pub use crate::legacy::config::{ConfigSet, ConfigSetList, SetHookFile, SetPolicy};
-pub use crate::legacy::server::{CheckFile, HookFile, Server, ServerFile, ServerList, VipFile};
-pub use crate::legacy::service::{Service, ServiceFile, ServiceList};
-pub use crate::legacy::transaction::{Change, Transaction};
+pub use crate::config::routes::directory::MemberDirectory;
+pub use crate::config::routes::member_files::MemberFiles;
+pub use crate::config::spec::{DrainWord, DriftWord, LayoutWord, RolloutFile, SetHookFile, SetPolicy};
+pub use crate::kv::model::{
+    Base64, KvBatch, KvFinish, KvImport, KvImportedKey, KvImportedLease, KvKey, KvKeyList, KvPut, KvQuota, KvStatus,
+    KvWritten,
+};
+pub use crate::notify::model::{Receiver, ReceiverList, ReceiverTest};
+pub use crate::notify::spec::{NotificationFormat, ReceiverFile};
 pub use crate::server::model::{
-    ExecCommand, ExecResult, Heir, ServerFailure, ServerHealth, ServerOutput, ServerPhase, Wanted,
+    ExecCommand, ExecResult, Heir, Server, ServerFailure, ServerHealth, ServerList, ServerOutput, ServerPhase, Wanted,
 };
-pub use crate::server::spec::resources::{AnnounceFile, LimitsFile, MountFile};
-pub use crate::server::spec::{CheckKind, ManagerFile, RestartFile};
-pub use crate::service::model::{ServiceFailure, ServicePhase};
-pub use crate::service::spec::{ServiceCheckFile, ServicePolicy};
+pub use crate::server::spec::resources::{AnnounceFile, HookFile, LimitsFile, MountFile, VipFile};
+pub use crate::server::spec::{CheckFile, CheckKind, ManagerFile, RestartFile, ServerFile};
+pub use crate::service::model::{ReplicaPhase, Service, ServiceFailure, ServiceList, ServicePhase, ServiceReplica};
+pub use crate::service::spec::{ServiceCheckFile, ServiceFile, ServicePolicy};
 pub use crate::timer::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerHistory, TimerList};
 pub use crate::timer::spec::{MisfirePolicy, TimerFile};

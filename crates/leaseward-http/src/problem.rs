@@ -3,7 +3,6 @@
 //! Invariants: a code never changes its meaning. Codes from the state machine (`leaseward_state::Refusal`), the content
 //! store and members keep their meaning here. Every code has a one-line hint.
 
-mod api_code;
 mod catalog;
 
 use leaseward_state::code::CodedError;
@@ -14,12 +13,10 @@ use leaseward_state::{Refusal, ServerName, SetName, State};
 use crate::model::Problem;
 use crate::problem::catalog::page;
 
-pub use api_code::Code;
-
 /// Returns the problem for one of the API's own codes.
 #[must_use]
-pub fn of(code: impl Into<leaseward_state::Code>, detail: impl Into<String>) -> Problem {
-    with_code(code.into().as_str(), detail)
+pub fn of(code: leaseward_state::Code, detail: impl Into<String>) -> Problem {
+    with_code(code.as_str(), detail)
 }
 
 /// Returns the problem for an invalid value in a spec.

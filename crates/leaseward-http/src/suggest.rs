@@ -11,7 +11,7 @@ use crate::problem;
 /// Returns the problem for a serde error message about JSON or TOML. `otherwise` is the code for every error other than
 /// an unknown key.
 #[must_use]
-pub fn problem(message: &str, otherwise: impl Into<Code>) -> Problem {
+pub fn problem(message: &str, otherwise: Code) -> Problem {
     let (message, place) = match message.rsplit_once(" at line ") {
         Some((message, place)) => (message, format!(" at line {place}")),
         None => (message, String::new()),

@@ -20,11 +20,11 @@ use leaseward_state::{LeaseName, MachineName, SessionId, State};
 use crate::model::{self, Duration};
 
 /// The time until each session expires, by the leader's timers.
-pub type Remaining = BTreeMap<SessionId, Span>;
+pub(crate) type Remaining = BTreeMap<SessionId, Span>;
 
 /// Returns a lease as the API shows it.
 #[must_use]
-pub fn lease(state: &State, remaining: &Remaining, name: &LeaseName, lease: &Lease) -> model::Lease {
+pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName, lease: &Lease) -> model::Lease {
     let (grant, token) = match &lease.state {
         LeaseState::Held(grant) => (Some(grant), grant.token),
         LeaseState::Delayed { token, .. } => (None, *token),
@@ -62,7 +62,7 @@ pub fn lease(state: &State, remaining: &Remaining, name: &LeaseName, lease: &Lea
 
 /// Returns a session as the API shows it.
 #[must_use]
-pub fn session(state: &State, remaining: &Remaining, session: &Session) -> model::Session {
+pub(crate) fn session(state: &State, remaining: &Remaining, session: &Session) -> model::Session {
     model::Session {
         id: session.id.into(),
         name: session.owner.name().to_owned(),
@@ -86,7 +86,7 @@ pub(crate) fn held(leases: &[(LeaseName, leaseward_state::FencingToken)]) -> Vec
 
 /// Returns a machine as the API shows it.
 #[must_use]
-pub fn machine(state: &State, name: &MachineName, machine: &Machine) -> model::Machine {
+pub(crate) fn machine(state: &State, name: &MachineName, machine: &Machine) -> model::Machine {
     let is_assigned = |server: &Server| matches!(&server.placement, Placement::Assigned(at) if at.machine == *name);
     model::Machine {
         name: name.to_string(),

@@ -3,16 +3,9 @@
 //! A test checks that every body in the API document is listed and that each seed parses as its type. The API rejects
 //! unknown fields, so an outdated seed would be useless.
 
+use leaseward_http::model;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-mod model {
-    pub(super) use leaseward_http::internal::{
-        ApplySpecs, CompareSpecs, ConsoleSignIn, CreateConsoleLink, DrainMachine, KeyPolicy, KvBatch, KvFinish, KvPut,
-        KvQuota, ReceiverFile,
-    };
-    pub(super) use leaseward_http::model::*;
-}
 
 /// A type that the API reads.
 #[derive(Debug, Clone, Copy)]
@@ -103,9 +96,9 @@ where
 
 /// What the API shows of a server can be put again.
 fn check_same_meaning(file: &model::ServerFile) {
-    let Ok(spec) = file.to_spec() else { return };
-    let shown = model::ServerFile::from_spec("fuzzed", &spec);
-    assert_eq!(shown.to_spec().ok(), Some(spec), "what is shown means the same");
+    let Ok((spec, extension)) = file.to_stored() else { return };
+    let shown = model::ServerFile::from_stored("fuzzed", &spec, Some(&extension));
+    assert_eq!(shown.to_stored().ok(), Some((spec, extension)), "what is shown means the same");
 }
 
 fn is_written_as_toml(policy: &model::SetPolicy) {

@@ -469,11 +469,6 @@ pub struct AdoptFiles {
     pub may_be_empty: bool,
 }
 
-impl AdoptFiles {
-    /// The suffix of the error for an empty tree. Older clients match this text, so it must not change.
-    pub const UNLESS_MEANT: &'static str = "; say `may_be_empty` if that is meant";
-}
-
 /// Returns the paths of a tree as the API shows them.
 #[must_use]
 pub fn entries(tree: &Manifest) -> Vec<FileEntry> {

@@ -387,7 +387,8 @@ impl SetPolicy {
     /// Returns the `ignore` list in the form that the state and the scanner take.
     #[must_use]
     pub fn stored_ignore(&self) -> Vec<String> {
-        crate::legacy::stored_ignore(&self.ignore, self.links())
+        let marker = (self.links() == Links::Any).then(|| Links::STORED_ANY.to_owned());
+        Links::patterns_in(&self.ignore).into_iter().chain(marker).collect()
     }
 
     /// Reads the TOML form.

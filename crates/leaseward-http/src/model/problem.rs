@@ -62,11 +62,11 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-/// The body of an error response: a [`Problem`], and the keys that were added after that struct was released.
+/// The body of an error response: a [`Problem`], and the specific cause where there is one.
 #[derive(Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ProblemBody {
-    /// The released keys.
+    /// The keys that the OpenAPI document describes.
     #[serde(flatten)]
     pub problem: Problem,
     /// Set where clients must distinguish errors that share a code.

@@ -13,12 +13,12 @@ use crate::server::spec::ServerFile;
 /// Operations that are applied atomically, if every condition holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Transaction {
+pub struct Transaction {
     /// The preconditions.
     #[serde(default)]
-    pub(crate) conditions: Vec<Condition>,
+    pub conditions: Vec<Condition>,
     /// The operations, applied in order.
-    pub(crate) operations: Vec<Change>,
+    pub operations: Vec<Change>,
 }
 
 /// A precondition of a transaction.
@@ -56,7 +56,7 @@ pub enum Condition {
 /// An operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
-pub(crate) enum Change {
+pub enum Change {
     /// Defines a server, or replaces its specification.
     PutServer {
         /// The server.

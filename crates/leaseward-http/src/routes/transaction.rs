@@ -13,8 +13,7 @@ use crate::content::Base;
 use crate::desired::Kind;
 use crate::desired::secrets::restored;
 use crate::extract::{Body, NoParams, Params, Write, digest, name};
-use crate::model::transaction::{Change, Transaction};
-use crate::model::{Condition, Duration, Outcome, TransactionResult, Wanted};
+use crate::model::{Change, Condition, Duration, Outcome, Transaction, TransactionResult, Wanted};
 use crate::problem;
 use crate::response::{At, Fault};
 

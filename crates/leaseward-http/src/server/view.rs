@@ -22,7 +22,7 @@ pub(crate) fn current_phase(state: &State, name: &ServerName, server: &Server) -
 
 /// Returns a server's lifecycle phase. Its record does not show that it counts as failed while it is retried.
 #[must_use]
-pub fn phase(server: &Server) -> ServerPhase {
+pub(crate) fn phase(server: &Server) -> ServerPhase {
     match &server.placement {
         Placement::Failed { .. } => ServerPhase::Failed,
         Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => ServerPhase::Stopped,

@@ -12,7 +12,7 @@ use crate::{config, server, service, timer, view};
 
 /// Returns an event as the API shows it.
 #[must_use]
-pub fn describe(recorded: &RecordedEvent) -> EventRecord {
+pub(crate) fn describe(recorded: &RecordedEvent) -> EventRecord {
     let (text, data) = match &recorded.event {
         Event::SessionOpened { .. } | Event::SessionEnded { .. } => describe_session(&recorded.event),
         Event::Timer(name, event) => timer::events::describe(name, *event),

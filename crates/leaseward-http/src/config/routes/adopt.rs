@@ -105,7 +105,7 @@ async fn adopt(
 
     let ignore = state.set(&set).and_then(|stored_set| Patterns::new(&stored_set.spec.ignore).ok()).unwrap_or_default();
     if !body.may_be_empty && ignore.other_files(&*manifest(&api, manifest_digest).await?).next().is_none() {
-        let detail = format!("config/{set} has no files left on {machine}{}", AdoptFiles::UNLESS_MEANT);
+        let detail = format!("config/{set} has no files left on {machine}; say `may_be_empty` if that is meant");
         return Err(Fault::Specific(problem::invalid(detail), Reason::EmptyTree));
     }
 
