@@ -23,9 +23,8 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use leaseward::client::Client;
-use leaseward_http::internal::ProblemBody;
 use leaseward_http::limits::PAGE_MAX;
-use leaseward_http::model::{EventList, Node, NodeList, Prediction};
+use leaseward_http::model::{EventList, Node, NodeList, Prediction, ProblemBody};
 use leaseward_state::Code;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
@@ -457,7 +456,7 @@ pub(crate) fn not_found_as_none<T>(response: Result<T, Diagnostic>) -> Result<Op
 
 #[cfg(test)]
 mod tests {
-    use leaseward_http::internal::Reason;
+    use leaseward_http::model::Reason;
     use serde_json::json;
 
     use super::*;

@@ -6,7 +6,7 @@
 mod keys;
 
 use expect_test::expect_file;
-use leaseward_http::internal::{Kind, Spec};
+use leaseward_http::desired::{Kind, Spec};
 use leaseward_raft::tls::tokens::Secret;
 use serde_json::Value;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_http::internal::{CompareSpecs, Kind, Spec, SpecComparison};
-use leaseward_http::model::Identity;
+use leaseward_http::desired::{Kind, Spec};
+use leaseward_http::model::{CompareSpecs, Identity, SpecComparison};
 use leaseward_state::Code;
 use reqwest::Method;
 

@@ -4,8 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
-use leaseward_http::internal::{ServerFile, SetPolicy};
-use leaseward_http::model::{self, LimitsFile, Rollback, TimerFile};
+use leaseward_http::model::{self, LimitsFile, Rollback, ServerFile, SetPolicy, TimerFile};
 use leaseward_state::value;
 use serde_json::{from_value, json};
 

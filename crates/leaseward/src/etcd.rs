@@ -13,10 +13,9 @@ use leaseward_http::HttpServer;
 /// # Errors
 /// As [`http::serve`](crate::http::serve).
 pub async fn serve(cluster: &Cluster, listen: SocketAddr) -> Result<HttpServer> {
-    let started =
-        leaseward_http::internal::serve_with_embedded_node(cluster, listen, |voter, (listener, listen), stop| {
-            let endpoint = Endpoint { listen, advertise: None, allows_tls12: false };
-            leaseward_etcd::serve(voter.replica().clone(), listener, endpoint, stop)
-        });
+    let started = leaseward_http::serve_with_embedded_node(cluster, listen, |voter, (listener, listen), stop| {
+        let endpoint = Endpoint { listen, advertise: None, allows_tls12: false };
+        leaseward_etcd::serve(voter.replica().clone(), listener, endpoint, stop)
+    });
     started.await
 }

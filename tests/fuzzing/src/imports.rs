@@ -2,7 +2,7 @@
 
 use std::io;
 
-use leaseward_http::internal::{Kind, SpecSource, validate_specs};
+use leaseward_http::desired::{Kind, SpecSource, validate_specs};
 use leaseward_import::{Import, ImportError, Includes, Machine, Outcome, Source, import_keepalived, import_pacemaker};
 
 fn source(bytes: &[u8]) -> Source {

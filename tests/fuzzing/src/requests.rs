@@ -1,7 +1,7 @@
 //! The paths, queries and headers of HTTP requests, page tokens, run IDs and webhook URLs.
 
 use leaseward_core::internal::webhook_origin;
-use leaseward_http::internal::fuzzing::{json_text, request_head, request_parameter};
+use leaseward_http::fuzzing::{json_text, request_head, request_parameter};
 
 pub(crate) fn run(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };

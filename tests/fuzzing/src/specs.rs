@@ -4,7 +4,7 @@ use std::path::Path;
 
 use leaseward_core::internal::make_portable;
 use leaseward_core::timer::{Calendar, Schedule};
-use leaseward_http::internal::{Kind, Spec, SpecSource, validate_specs};
+use leaseward_http::desired::{Kind, Spec, SpecSource, validate_specs};
 use leaseward_state::UnixMillis;
 
 /// 2027-03-28T00:59:00Z, a minute before daylight saving begins in Europe.

@@ -7,7 +7,7 @@ use std::io::{IsTerminal, stdout};
 use std::process::{Command, Stdio};
 
 use leaseward_http::access::hash;
-use leaseward_http::internal::{ConsoleLink, CreateConsoleLink};
+use leaseward_http::model::{ConsoleLink, CreateConsoleLink};
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::Code;
 use reqwest::Method;

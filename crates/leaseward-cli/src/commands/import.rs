@@ -15,7 +15,7 @@ use std::io::{
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use leaseward_http::internal::{Kind, SpecSource, validate_specs};
+use leaseward_http::desired::{Kind, SpecSource, validate_specs};
 use leaseward_import::{Finding, Import, ImportError, import_keepalived, import_pacemaker};
 use leaseward_state::Code;
 use leaseward_state::text::counted;

@@ -2,8 +2,7 @@
 
 pub(crate) mod label;
 
-use leaseward_http::internal::DrainMachine;
-use leaseward_http::model::{ConfirmDead, Cordon, Machine, MachineList};
+use leaseward_http::model::{ConfirmDead, Cordon, DrainMachine, Machine, MachineList};
 use reqwest::Method;
 use serde_json::Value;
 

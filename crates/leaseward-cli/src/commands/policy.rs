@@ -1,7 +1,6 @@
 //! `leaseward policy` and `leaseward maintenance`: cluster-wide failover settings.
 
-use leaseward_http::internal::KeyPolicy;
-use leaseward_http::model::{BeginPause, Duration, LeasePolicy, Policy};
+use leaseward_http::model::{BeginPause, Duration, KeyPolicy, LeasePolicy, Policy};
 use leaseward_state::Code;
 use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use reqwest::Method;

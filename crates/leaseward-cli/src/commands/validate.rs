@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use leaseward_http::internal::{Kind, json_schema};
+use leaseward_http::desired::{Kind, json_schema};
 use leaseward_state::Code;
 
 use crate::desired::load::load_offline;

@@ -3,8 +3,9 @@
 //! Invariants: a wait never succeeds for a version that was rolled back, and a condition that can no longer be met
 //! fails immediately.
 
-use leaseward_http::internal::{Server, Service};
-use leaseward_http::model::{ClusterStatus, Health, Lease, LeaseState, ServerPhase, ServicePhase, Timer};
+use leaseward_http::model::{
+    ClusterStatus, Health, Lease, LeaseState, Server, ServerPhase, Service, ServicePhase, Timer,
+};
 use leaseward_state::Code;
 
 use crate::api::not_found_as_none;

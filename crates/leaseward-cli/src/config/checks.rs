@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use leaseward_http::internal::{ConfigSet, SetPolicy};
-use leaseward_http::model::{FileChange, FileDiff, MachineList};
+use leaseward_http::model::{ConfigSet, FileChange, FileDiff, MachineList, SetPolicy};
 use leaseward_state::config::Manifest;
 use leaseward_sync::format::secret::{Key, MORE_BYTES};
 use leaseward_sync::member::template::{Filler, Source, check_syntax};

@@ -1,7 +1,6 @@
 //! `leaseward config`: dispatches the subcommands for config sets.
 
-use leaseward_http::internal::ConfigSetList;
-use leaseward_http::model::{ConfigVersion, ConfigVersionList, Rollback};
+use leaseward_http::model::{ConfigSetList, ConfigVersion, ConfigVersionList, Rollback};
 use reqwest::Method;
 use serde_json::Value;
 

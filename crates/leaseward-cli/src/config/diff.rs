@@ -5,8 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use leaseward_http::internal::MemberFiles;
-use leaseward_http::model::{ConfigDiff, FileDiff, FileDiffKind, FileEntry, FileKind, entries};
+use leaseward_http::model::{ConfigDiff, FileDiff, FileDiffKind, FileEntry, FileKind, MemberFiles, entries};
 use leaseward_state::text::counted;
 use leaseward_sync::format::secret::is_sealed;
 use leaseward_sync::patterns::{Excludes, Patterns};

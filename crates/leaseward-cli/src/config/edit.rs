@@ -7,8 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_http::internal::ConfigSet;
-use leaseward_http::model::{ChangeFiles, ConfigVersion, FileKind};
+use leaseward_http::model::{ChangeFiles, ConfigSet, ConfigVersion, FileKind};
 use leaseward_os::spawn;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, is_sealed};

@@ -5,9 +5,8 @@ use std::io::{Read, stdin};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use leaseward_http::internal::ConfigSet;
 use leaseward_http::limits::BLOB_BYTES_MAX;
-use leaseward_http::model::{ChangeFiles, ConfigVersion, FileChange, RolloutView};
+use leaseward_http::model::{ChangeFiles, ConfigSet, ConfigVersion, FileChange, RolloutView};
 use leaseward_state::Code;
 use leaseward_sync::Acl;
 use leaseward_sync::format::secret::Key;

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use leaseward_http::internal::SetPolicy;
+use leaseward_http::model::SetPolicy;
 use leaseward_sync::patterns::Patterns;
 
 /// The kernel follows at most this many links in one path.

@@ -6,8 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use leaseward_http::internal::ConfigSet;
-use leaseward_http::model::{ConfigVersion, ConfigVersionList};
+use leaseward_http::model::{ConfigSet, ConfigVersion, ConfigVersionList};
 use leaseward_state::Code;
 use leaseward_sync::{Origin, ReplacedTree};
 

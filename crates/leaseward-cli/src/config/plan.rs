@@ -4,8 +4,7 @@
 
 use std::io::{IsTerminal as _, stdin};
 
-use leaseward_http::internal::{ConfigSet, SetHookFile, SetPolicy};
-use leaseward_http::model::{FileDiff, FileDiffKind, MemberSyncList, SyncPhase};
+use leaseward_http::model::{ConfigSet, FileDiff, FileDiffKind, MemberSyncList, SetHookFile, SetPolicy, SyncPhase};
 use leaseward_state::text::counted;
 
 use super::diff::letter;

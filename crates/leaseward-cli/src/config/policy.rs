@@ -3,8 +3,7 @@
 use std::io::{IsTerminal as _, stdin};
 use std::path::{Path, PathBuf};
 
-use leaseward_http::internal::{ConfigSet, Reason, SetPolicy};
-use leaseward_http::model::{PinView, Problem, Resync, SteerRollout, SteerWord, Unpin};
+use leaseward_http::model::{ConfigSet, PinView, Problem, Reason, Resync, SetPolicy, SteerRollout, SteerWord, Unpin};
 use leaseward_state::Code;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_sync::format::secret::Key;

@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_http::internal::{ConfigSet, SetPolicy};
-use leaseward_http::model::{ConfigDiff, ConfigVersion, FileDiff, FileKind, entries};
+use leaseward_http::model::{ConfigDiff, ConfigSet, ConfigVersion, FileDiff, FileKind, SetPolicy, entries};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::Code;
 use leaseward_state::config::spec::{DrainRule, SetSpec};

@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use leaseward_http::internal::{MemberFiles, Reason};
-use leaseward_http::model::{AdoptFiles, ConfigVersion, MemberSyncList};
+use leaseward_http::model::{AdoptFiles, ConfigVersion, MemberFiles, MemberSyncList, Reason};
 use leaseward_state::Code;
 use leaseward_sync::patterns::Patterns;
 use reqwest::Method;

@@ -1,7 +1,6 @@
 //! Reads a set's newest version, file listing and policy from the API.
 
-use leaseward_http::internal::{ConfigSet, SetPolicy};
-use leaseward_http::model::ManifestListing;
+use leaseward_http::model::{ConfigSet, ManifestListing, SetPolicy};
 use leaseward_state::Code;
 
 use crate::api::not_found_as_none;

@@ -5,8 +5,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use leaseward_http::internal::SetPolicy;
-use leaseward_http::model::Machine;
+use leaseward_http::model::{Machine, SetPolicy};
 use leaseward_state::Code;
 use leaseward_state::config::TemplateInputs;
 use leaseward_state::config::spec::SetSpec;

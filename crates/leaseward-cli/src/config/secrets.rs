@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use leaseward_http::internal::{ConfigSet, SetPolicy};
-use leaseward_http::model::{FileChange, FileEntry, FileKind};
+use leaseward_http::model::{ConfigSet, FileChange, FileEntry, FileKind, SetPolicy};
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, is_sealed};
 use leaseward_sync::publication::Rejection;

@@ -4,8 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use leaseward_http::internal::ConfigSet;
-use leaseward_http::model::{ConfigDiff, ConfigVersion, ConfigVersionList, MemberSyncList, SyncPhase};
+use leaseward_http::model::{ConfigDiff, ConfigSet, ConfigVersion, ConfigVersionList, MemberSyncList, SyncPhase};
 use leaseward_state::Code;
 
 use crate::api::not_found_as_none;

@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use leaseward_http::internal::{ConfigSet, MemberDirectory};
-use leaseward_http::model::{MemberSync, MemberSyncList, Resync, SyncPhase};
+use leaseward_http::model::{ConfigSet, MemberDirectory, MemberSync, MemberSyncList, Resync, SyncPhase};
 use leaseward_state::Code;
 use leaseward_state::config::spec::{Layout, SetSpec};
 use leaseward_sync::{DriftKind, Takeover, TakeoverPlan};

@@ -8,8 +8,7 @@ use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leaseward_http::internal::ConfigSet;
-use leaseward_http::model::{ConfigVersion, MissingBlobs, Publish, PublishSize};
+use leaseward_http::model::{ConfigSet, ConfigVersion, MissingBlobs, Publish, PublishSize};
 use leaseward_os::{TaskSet, spawn_blocking};
 use leaseward_state::Code;
 use leaseward_state::config::{Chunk, Digest, Manifest};

@@ -9,8 +9,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_http::internal::{ConfigSet, needs_takeover};
-use leaseward_http::model::{MemberSync, MemberSyncList, RolloutView, SyncPhase};
+use leaseward_http::model::{ConfigSet, MemberSync, MemberSyncList, RolloutView, SyncPhase};
+use leaseward_http::needs_takeover;
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep_until};
 

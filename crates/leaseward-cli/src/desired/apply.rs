@@ -8,8 +8,10 @@ mod wait;
 use std::io::{IsTerminal, stdin};
 use std::time::Duration;
 
-use leaseward_http::internal::{ApplyPlan, ApplyProgress, ApplySpecs, Kind, ServerList, ServiceList, Spec, SpecChange};
-use leaseward_http::model::{Problem, Wide, toml_file};
+use leaseward_http::desired::{Kind, Spec};
+use leaseward_http::model::{
+    ApplyPlan, ApplyProgress, ApplySpecs, Problem, ServerList, ServiceList, SpecChange, Wide, toml_file,
+};
 use leaseward_state::Code;
 use leaseward_state::text::{HIDDEN, counted};
 use reqwest::Method;

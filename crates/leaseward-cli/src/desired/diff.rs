@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use leaseward_http::internal::{Kind, ReceiverFile, Spec, assume_hidden_values};
+use leaseward_http::desired::{Kind, Spec, assume_hidden_values};
+use leaseward_http::model::ReceiverFile;
 use leaseward_state::Code;
 use serde_json::{Value, json};
 

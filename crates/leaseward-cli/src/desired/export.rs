@@ -16,7 +16,7 @@ use std::io::{
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use leaseward_http::internal::{Kind, Spec};
+use leaseward_http::desired::{Kind, Spec};
 use leaseward_os::{Durability, Replacement};
 use leaseward_state::Code;
 use leaseward_state::text::{HIDDEN, counted};

@@ -1,7 +1,7 @@
 //! `get -o toml`: prints one object's spec as `export --with-secrets` writes it.
 
-use leaseward_http::internal::{Kind, Receiver, Server, Service, Spec};
-use leaseward_http::model::Timer;
+use leaseward_http::desired::{Kind, Spec};
+use leaseward_http::model::{Receiver, Server, Service, Timer};
 use leaseward_state::Code;
 
 use super::live;

@@ -4,8 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_http::internal::{ConfigSetList, Kind, PolicyFile, ReceiverList, ServerList, ServiceList, Spec};
-use leaseward_http::model::{LeasePolicy, Policy, TimerList, Wanted};
+use leaseward_http::desired::{Kind, Spec};
+use leaseward_http::model::{
+    ConfigSetList, LeasePolicy, Policy, PolicyFile, ReceiverList, ServerList, ServiceList, TimerList, Wanted,
+};
 use leaseward_state::Code;
 
 use crate::output::diagnostic::Diagnostic;

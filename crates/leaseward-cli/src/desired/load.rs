@@ -6,8 +6,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub(crate) use leaseward_http::internal::LoadedSpec as Loaded;
-use leaseward_http::internal::{Kind, Spec, SpecSource, validate_specs};
+pub(crate) use leaseward_http::desired::LoadedSpec as Loaded;
+use leaseward_http::desired::{Kind, Spec, SpecSource, validate_specs};
 use leaseward_http::suggest::nearest;
 use leaseward_state::Code;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use leaseward_http::internal::Kind;
+use leaseward_http::desired::Kind;
 use leaseward_http::suggest::nearest;
 use leaseward_state::Code;
 

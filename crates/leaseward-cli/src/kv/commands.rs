@@ -7,7 +7,8 @@ use std::io::{Read, stdin};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-use leaseward_http::internal::{Base64, KvKey, KvKeyList, KvPut, KvQuota, KvWritten, key_text};
+use leaseward_http::key_text;
+use leaseward_http::model::{Base64, KvKey, KvKeyList, KvPut, KvQuota, KvWritten};
 use leaseward_state::Code;
 use leaseward_state::kv::REQUEST_BYTES_MAX;
 use reqwest::Method;

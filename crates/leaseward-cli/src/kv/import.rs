@@ -5,7 +5,8 @@
 
 use std::mem::take;
 
-use leaseward_http::internal::{BATCH_LEASES_MAX, KvBatch, KvFinish, KvImport, KvStatus};
+use leaseward_http::BATCH_LEASES_MAX;
+use leaseward_http::model::{KvBatch, KvFinish, KvImport, KvStatus};
 use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::json;

@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal, stdout};
 
-use leaseward_http::internal::{KvKey, KvStatus, KvWritten};
+use leaseward_http::model::{KvKey, KvStatus, KvWritten};
 use serde_json::Value;
 
 use crate::output::diagnostic::Diagnostic;

@@ -5,8 +5,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use leaseward_http::internal::{Base64, KvImportedKey, KvImportedLease, key_text};
-use leaseward_http::model::{Wide, number};
+use leaseward_http::key_text;
+use leaseward_http::model::{Base64, KvImportedKey, KvImportedLease, Wide, number};
 use leaseward_state::Code;
 use leaseward_state::kv::{RECORD_OVERHEAD_BYTES, REQUEST_BYTES_MAX};
 use serde::de::Error as _;

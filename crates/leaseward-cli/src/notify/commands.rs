@@ -4,8 +4,7 @@
 
 use std::path::PathBuf;
 
-use leaseward_http::internal::{Receiver, ReceiverFile, ReceiverList, ReceiverTest};
-use leaseward_http::model::StatusReport;
+use leaseward_http::model::{Receiver, ReceiverFile, ReceiverList, ReceiverTest, StatusReport};
 use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use leaseward_http::internal::Reason;
+use leaseward_http::model::Reason;
 use leaseward_state::Code;
 
 use crate::output::escape::line;

@@ -10,11 +10,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward::ServerName;
-use leaseward_http::internal::{
-    ApplyPlan, ApplySpecs, Server, ServerFile, ServerList, SetPolicy, Spec, SpecChange, assume_hidden_values,
-    mask_secrets,
+use leaseward_http::desired::{Spec, assume_hidden_values, mask_secrets};
+use leaseward_http::model::{
+    ApplyPlan, ApplySpecs, BeginPause, History, Server, ServerFile, ServerList, ServerOutput, ServerPhase, SetPolicy,
+    SpecChange, Wanted, Wide, toml_file,
 };
-use leaseward_http::model::{BeginPause, History, ServerOutput, ServerPhase, Wanted, Wide, toml_file};
 use leaseward_state::Code;
 use leaseward_state::config::spec::{Layout, SetSpec};
 use leaseward_state::server::{ServerSpec, instance_name, stop_time};
@@ -334,9 +334,9 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String
 /// Prints warnings about a spec, and about the reloads of its config sets.
 async fn warn_about_spec(session: &Session, name: &str, spec: &ServerSpec, is_unit: bool) {
     let mut warnings = vec![
-        leaseward_http::fence_warning(name, spec),
-        leaseward_http::internal::variable_warning(name, spec),
-        leaseward_http::internal::check_timeout_warning(name, spec),
+        leaseward_http::desired::fence_warning(name, spec),
+        leaseward_http::desired::variable_warning(name, spec),
+        leaseward_core::internal::problems::check_timeout_warning(name, spec),
     ];
     for set in &spec.needs_sets {
         let Ok(route) = Route::set(set) else { continue };
@@ -344,7 +344,7 @@ async fn warn_about_spec(session: &Session, name: &str, spec: &ServerSpec, is_un
         let policy = SetSpec::from(&policy);
         warnings.push(cwd_warning(name, spec, set, &policy));
         if policy.reload.as_ref().and_then(|hook| hook.action().server).is_none_or(|server| server.as_str() == name) {
-            warnings.push(leaseward_http::internal::reload_warning_among(
+            warnings.push(leaseward_core::internal::problems::reload_warning_among(
                 set,
                 &policy,
                 [(name, spec, is_unit)].into_iter(),

@@ -5,8 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_http::internal::{ServerFile, ServerList, SetPolicy, Spec, inherited_timeouts, reload_warning_among};
-use leaseward_http::model::Operation;
+use leaseward_core::internal::problems::reload_warning_among;
+use leaseward_http::desired::Spec;
+use leaseward_http::inherited_timeouts;
+use leaseward_http::model::{Operation, ServerFile, ServerList, SetPolicy};
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, ServerSpec, cycle_time, stop_time};

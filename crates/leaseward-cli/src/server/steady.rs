@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_http::internal::{Server, ServerList, Service, ServiceList};
-use leaseward_http::model::{ServerOutput, ServerPhase, ServicePhase, Wanted, Wide};
+use leaseward_http::model::{
+    Server, ServerList, ServerOutput, ServerPhase, Service, ServiceList, ServicePhase, Wanted, Wide,
+};
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep};
 

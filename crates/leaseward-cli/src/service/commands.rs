@@ -4,9 +4,8 @@ use std::io::{IsTerminal, stdin};
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_http::internal::{ReplicaPhase, Service, ServiceFile, ServiceList};
 use leaseward_http::model::toml_file::misplaced_keys;
-use leaseward_http::model::{EventList, ServicePhase};
+use leaseward_http::model::{EventList, ReplicaPhase, Service, ServiceFile, ServiceList, ServicePhase};
 use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::Value;

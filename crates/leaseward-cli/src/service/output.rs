@@ -1,6 +1,6 @@
 //! Formats the output of `leaseward service`.
 
-use leaseward_http::internal::Service;
+use leaseward_http::model::Service;
 use serde_json::json;
 
 use crate::output::diagnostic::Diagnostic;

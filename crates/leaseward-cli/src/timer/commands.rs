@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward::timer::{Calendar, Schedule, TimerSpec};
-use leaseward_http::internal::{check_zone, crontab_warnings, timer_warnings};
+use leaseward_core::internal::check_zone;
 use leaseward_http::model::toml_file::misplaced_keys;
 use leaseward_http::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerFile, TimerHistory, TimerList};
+use leaseward_http::{crontab_warnings, timer_warnings};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::{Code, Refusal, UnixMillis};
 use reqwest::Method;

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use leaseward_http::internal::{Kind, Spec};
+use leaseward_http::desired::{Kind, Spec};
 use leaseward_http::model::Policy;
 use leaseward_test_support::ports::free_address;
 use serde_json::{Value, json};

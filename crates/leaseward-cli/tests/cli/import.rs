@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 use expect_test::expect_file;
-use leaseward_http::internal::{Kind, Spec, SpecSource, validate_specs};
+use leaseward_http::desired::{Kind, Spec, SpecSource, validate_specs};
 use leaseward_import::{Import, Outcome};
 use serde_json::Value;
 use tempfile::TempDir;

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::process::Command;
 
 use expect_test::expect_file;
-use leaseward_http::internal::{Kind, Spec, SpecSource, validate_specs};
+use leaseward_http::desired::{Kind, Spec, SpecSource, validate_specs};
 use leaseward_test_support::left_out;
 use tempfile::TempDir;
 

@@ -1,6 +1,6 @@
 //! Servers, machines, fences and transactions.
 
-use leaseward_http::internal::ServerFile;
+use leaseward_http::model::ServerFile;
 use leaseward_state::command::{Assign, ServerReport};
 use leaseward_state::feature::QUERIES;
 use leaseward_state::propose::Propose;

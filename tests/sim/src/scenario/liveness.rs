@@ -3,7 +3,7 @@
 //! `liveness` draws the servers and the faults at random. Each other scenario stages one way to leave a server down.
 
 use leaseward::ServerName;
-use leaseward_http::internal::ServerFile;
+use leaseward_http::model::ServerFile;
 use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
 use leaseward_state::rules::SafetyRule;

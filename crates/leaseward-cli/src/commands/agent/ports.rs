@@ -7,7 +7,7 @@ use std::os::unix::net::{UnixListener as StdUnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
 
-use leaseward_http::internal::{serve_unopened, serve_unopened_local};
+use leaseward_http::{serve_unopened, serve_unopened_local};
 use leaseward_os::{SocketPath, TaskSet, spawn_blocking};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::refuse_peers;

@@ -5,8 +5,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_http::internal::{Server, ServerFile};
-use leaseward_http::model::{MemberSyncList, ServerPhase, SyncPhase};
+use leaseward_http::model::{MemberSyncList, Server, ServerFile, ServerPhase, SyncPhase};
 use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::Value;

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_http::internal::{
-    ConfigSetList, KeyPolicy, KvStatus, ServerFile, ServerList, SetHookFile, SetPolicy, inherited_timeouts,
+use leaseward_http::inherited_timeouts;
+use leaseward_http::model::{
+    ConfigSetList, KeyPolicy, KvStatus, LabelReport, LayoutWord, MachineList, Policy, Problem, ServerFile, ServerList,
+    SetHookFile, SetPolicy, StatusReport,
 };
-use leaseward_http::model::{LabelReport, LayoutWord, MachineList, Policy, Problem, StatusReport};
 use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_machine::doctor::{directory, host, program, server};
 use leaseward_machine::internal::check_unit;

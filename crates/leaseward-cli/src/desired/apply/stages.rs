@@ -2,8 +2,8 @@
 //!
 //! Invariant: a server or a service is never created before one is removed, because it may be a renamed copy.
 
-use leaseward_http::internal::{ApplyPlan, Kind, ServerList};
-use leaseward_http::model::{Predicted, ServerPhase};
+use leaseward_http::desired::Kind;
+use leaseward_http::model::{ApplyPlan, Predicted, ServerList, ServerPhase};
 use leaseward_state::Code;
 
 use crate::desired::diff::Difference;

@@ -1,6 +1,7 @@
 //! Waits for the servers that an apply starts or interrupts.
 
-use leaseward_http::internal::{ApplyPlan, Server, Spec};
+use leaseward_http::desired::Spec;
+use leaseward_http::model::{ApplyPlan, Server};
 use leaseward_state::Code;
 
 use crate::api::route::Route;

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use leaseward_http::internal::Server;
 use leaseward_http::limits::{ACTION_TIMEOUT, REQUEST_WITHIN};
-use leaseward_http::model::{self, ExecCommand, ExecResult};
+use leaseward_http::model::{self, ExecCommand, ExecResult, Server};
 use leaseward_state::Code;
 use reqwest::Method;
 

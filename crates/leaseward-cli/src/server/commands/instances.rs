@@ -1,7 +1,6 @@
 //! Follows the rollout of a per-machine server after `leaseward server apply`.
 
-use leaseward_http::internal::Server;
-use leaseward_http::model::ServerPhase;
+use leaseward_http::model::{Server, ServerPhase};
 use leaseward_state::Code;
 
 use super::get;

@@ -2,8 +2,7 @@
 //!
 //! The prediction is advisory: if it fails, the real request reports the error.
 
-use leaseward_http::internal::{Server, ServerFile};
-use leaseward_http::model::Predicted;
+use leaseward_http::model::{Predicted, Server, ServerFile};
 use reqwest::Method;
 
 use crate::api::route::Route;
