@@ -3,7 +3,7 @@
 //! The path of a start and a failover:
 //!
 //! 1. The HTTP API proposes a spec from `leaseward-state/src/server/spec.rs`.
-//!    `leaseward-state/src/server/apply.rs` stores the server.
+//!    `leaseward-state/src/server/apply/define.rs` stores the server.
 //! 2. `server/leader.rs` runs `leaseward-failover/src/master.rs`, which proposes the assignment that
 //!    `leaseward-failover/src/plan.rs` chose. Applying it grants the server's lease to the machine's session.
 //! 3. `server/agent/views.rs` receives the order. `server/agent.rs` waits until a renewal confirms its token.

@@ -32,14 +32,15 @@ use crate::machine::apply::{confirm_dead, open_machine, quarantine, remove_machi
 use crate::notify::apply::apply_notify;
 use crate::policy::apply::{end_pauses, put_policy, raise_feature_level};
 use crate::refusal::Refusal;
+use crate::server::apply::assign::{assign_server, give_up};
+use crate::server::apply::define::{put_server, remove_server};
 use crate::server::apply::failover_target::{prepare, report_prepared};
 use crate::server::apply::fence::{prove_dead, settle};
 use crate::server::apply::instances::step_instances;
+use crate::server::apply::moves::{move_server, relocate};
 use crate::server::apply::rearrange::rearrange;
 use crate::server::apply::reports::report_server;
-use crate::server::apply::{
-    assign_server, give_up, move_server, pause_server, put_server, relocate, remove_server, restart_server, set_wanted,
-};
+use crate::server::apply::{pause_server, restart_server, set_wanted};
 use crate::service::ServiceAction;
 use crate::service::apply::apply_service;
 use crate::service::apply::rounds::apply_replica;

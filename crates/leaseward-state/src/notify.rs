@@ -6,19 +6,22 @@
 //! - No notification is stored while there is no receiver, so these rules change nothing below feature level 27.
 //!
 //! `spec.rs` defines a receiver, and `notification.rs` what it is sent. `backlog.rs` queues notifications, and
-//! `query.rs` gives the leader the next one. `apply.rs` follows the events, and applies the commands of `command.rs`.
-//! `problem.rs` defines a problem, and `ongoing.rs` announces its start and its end. `quorum.rs` defines a loss of the
-//! quorum.
+//! `query.rs` gives the leader the next one. `events.rs` follows the events. `apply.rs` applies the commands of
+//! `command.rs`, through `receivers.rs` and `deliveries.rs`. `problem.rs` defines a problem, and `ongoing.rs` announces
+//! its start and its end. `quorum.rs` defines a loss of the quorum.
 
 pub(crate) mod apply;
 mod backlog;
 pub(crate) mod command;
+mod deliveries;
+mod events;
 pub(crate) mod moves;
 pub(crate) mod notification;
 pub(crate) mod ongoing;
 pub(crate) mod problem;
 pub(crate) mod query;
 pub(crate) mod quorum;
+mod receivers;
 pub(crate) mod spec;
 
 use std::collections::BTreeMap;

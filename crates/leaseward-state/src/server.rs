@@ -11,8 +11,9 @@
 //! The main path through `server/`:
 //! 1. `spec.rs` describes how the server runs.
 //! 2. `command.rs` defines the leader's assignment and the agent's reports.
-//! 3. `apply.rs` stores the spec, which `apply/validate.rs` checks, and assigns the server. `apply/group.rs` extends
-//!    changes to related servers, and `apply/companions.rs` ties a server to a service.
+//! 3. `apply/define.rs` stores the spec, which `apply/validate.rs` checks, and `apply/assign.rs` assigns the server.
+//!    `apply/control.rs` stops or restarts it, and `apply/moves.rs` moves it. `apply/group.rs` extends changes to
+//!    related servers, and `apply/companions.rs` ties a server to a service.
 //! 4. `apply/reports.rs` records the instance's status, failures and termination.
 //! 5. `apply/failover_target.rs` has another machine prepare if the host is suspected. `apply/fence.rs` expires a lost
 //!    assignment and records the fencing proof.

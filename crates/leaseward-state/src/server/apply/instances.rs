@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{
-    change_wanted, delete_server, in_use, new_server, pause_server, require_server, restart_server, store_server,
-};
+use super::control::change_wanted;
+use super::{delete_server, in_use, new_server, pause_server, require_server, restart_server, store_server};
 use crate::audit::Action;
 use crate::command::{Outcome, Reply, ServerReport};
 use crate::event::Event;
