@@ -295,7 +295,7 @@ async fn start_core(
     health.spawn_until_halted(autopilot::run(Arc::downgrade(members)));
     health.spawn_until_halted(removal::run(Arc::downgrade(members)));
     node.spawn(divergence::run(Arc::downgrade(health)));
-    forwarder.start_renewal_batches();
+    forwarder.renewer().start_batches();
 
     if !view.set_core(Core { log, confirmer, batcher, time, sessions, leadership }) {
         return;

@@ -75,10 +75,10 @@ impl Replica {
 
 impl Forwarder {
     fn level(&self) -> u32 {
-        let state = self.view.state();
+        let state = self.route.view.state();
         // The first command of a cluster gives it the leader's level.
-        let is_new = state.revision() == Revision(0) && self.view.leading().is_some();
-        if is_new { self.node.settings().feature_level } else { state.feature_level() }
+        let is_new = state.revision() == Revision(0) && self.route.view.leading().is_some();
+        if is_new { self.route.node.settings().feature_level } else { state.feature_level() }
     }
 
     pub(crate) fn attributed(&self, command: Command, principal: impl FnOnce() -> Principal) -> Command {
@@ -120,12 +120,15 @@ impl Forwarder {
             MemberChange::Transfer(to) => ("transfer_leader", to),
             MemberChange::FinishUpgrade => ("finish_upgrade", None),
         };
-        let name = |id| self.view.membership().nodes.remove(&id).map_or_else(|| format!("{id}"), |node| node.name);
+        let name =
+            |id| self.route.view.membership().nodes.remove(&id).map_or_else(|| format!("{id}"), |node| node.name);
         let object = node.map_or_else(|| "cluster".to_owned(), |id| format!("node/{}", name(id)));
 
         let record = Command::Note(Action { action: action.to_owned(), object: object.clone() });
         let record = self.authorized(record, credential, || principal.clone());
-        match timeout(AUDIT_TIMEOUT + self.allowance(super::PROPOSE_COMMITS), self.propose(record.into(), true)).await {
+        match timeout(AUDIT_TIMEOUT + self.route.allowance(super::PROPOSE_COMMITS), self.propose(record.into(), true))
+            .await
+        {
             Ok(Ok(Committed { reply: Reply::Refused(refusal @ Refusal::Denied(_)), .. })) => return Err(refusal.into()),
             Ok(Ok(_)) => {}
             _ => warn!(%principal, action, object, "the audit log may lack this membership request"),

@@ -9,7 +9,7 @@ use leaseward_state::SessionId;
 use leaseward_state::feature::REMAINING_TIME;
 use tokio::time::{Instant, timeout};
 
-use super::ATTEMPT_TIMEOUT;
+use super::route::ATTEMPT_TIMEOUT;
 use crate::net::wire::{RpcRequest, RpcResponse};
 use crate::replica::Replica;
 

@@ -1,99 +1,46 @@
-//! Combines clients' renewals into batches, each of which costs one request to the leader and one confirmation round.
-//!
-//! Invariants:
-//! - A renewal is authorized before it is queued, and its caller gets only its own result.
-//! - A batch is complete before it is sent, so its round starts after all of its renewals arrived (rule R2).
-//! - Only a machine's scheduled renewal waits for others, and only at a node that serves many machines.
-//! - A renewal whose leases have changed in this node's state is sent alone and at once. It may confirm a grant, and
-//!   its response may be large.
-//! - A node that serves many machines retries their failed renewals itself. An agent leaves a node that reports a
-//!   failure, so one election or slow round would otherwise make all of them reconnect.
+//! Renews sessions at the leader, and follows a change of leader within one timeout.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use leaseward_state::SessionId;
 use leaseward_state::session::Owner;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
 
-use crate::limits::{RENEWALS_WAITING_MAX, ROUND_SESSIONS_MAX};
-use crate::net::wire::{Renewal, Renewed};
-use crate::replica::forward::Forwarder;
+use super::batches::{RenewalQueue, run};
+use super::route::{ATTEMPT_TIMEOUT, CONFIRM_COMMITS, Route};
+use crate::database::allowance;
+use crate::limits::RENEWALS_WAITING_MAX;
+use crate::net::wire::{Renewal, Renewed, RpcRequest, RpcResponse};
 
-/// A scheduled renewal waits for the TTL divided by this, and at most for [`WAIT_MAX`].
-const WAIT_DIVISOR: u32 = 100;
-const WAIT_MAX: Duration = Duration::from_millis(50);
+/// An election nearly always ends within this time. A renewal waits for it, having no time to try other nodes.
+const ELECTION_WAIT: Duration = Duration::from_millis(100);
 
-/// With fewer machines at a node, a wait would gather fewer than two more renewals.
-const MACHINES_MIN: usize = 50;
-
-/// A renewal is retried for the TTL divided by this, so a node without a leader costs less time than a silent one.
-const RETRY_DIVISOR: u32 = 5;
-
-/// Renewals in one batch. A round can still name the sessions of several batches (rule R4).
-const BATCH_MAX: usize = ROUND_SESSIONS_MAX / 4;
-
-/// How often the machines that no longer renew through this node are pruned.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The renewals that wait for a batch.
-pub(super) struct RenewalQueue(mpsc::Sender<Queued>);
-
-struct Queued {
-    renewal: Renewal,
-    /// The session's TTL, if it belongs to a machine.
-    machine_ttl: Option<Duration>,
-    result: oneshot::Sender<Attempt>,
+pub(crate) struct Renewer {
+    /// Set before the consensus core becomes visible.
+    queue: OnceLock<RenewalQueue>,
+    route: Route,
 }
 
-/// The result of a renewal in one batch. A final failure has none.
-enum Attempt {
-    Done(Renewed),
-    Retry,
-}
-
-impl RenewalQueue {
-    async fn renew(&self, renewal: Renewal, machine_ttl: Option<Duration>) -> Option<Renewed> {
-        let arrived = Instant::now();
-        let mut attempt = self.attempt(&renewal, machine_ttl).await?;
-        loop {
-            if let Attempt::Done(renewed) = attempt {
-                return Some(renewed);
-            }
-            let time_limit = machine_ttl? / RETRY_DIVISOR;
-            let retry = async {
-                sleep(time_limit / 10).await;
-                self.attempt(&renewal, machine_ttl).await
-            };
-            attempt = timeout_at(arrived + time_limit, retry).await.ok()??;
-        }
+impl Renewer {
+    pub(super) fn new(route: Route) -> Self {
+        Self { queue: OnceLock::new(), route }
     }
 
-    async fn attempt(&self, renewal: &Renewal, machine_ttl: Option<Duration>) -> Option<Attempt> {
-        let (result, attempt) = oneshot::channel();
-        self.0.try_send(Queued { renewal: renewal.clone(), machine_ttl, result }).ok()?;
-        attempt.await.ok()
-    }
-}
-
-impl Forwarder {
-    pub(crate) fn start_renewal_batches(self: &Arc<Self>) {
-        let ((sender, queue), node) = (mpsc::channel(RENEWALS_WAITING_MAX), Arc::downgrade(self));
-        self.node.spawn(run(queue, move |renewals| {
-            let node = node.upgrade();
-            async move { node?.renew(renewals, true).await }
+    pub(crate) fn start_batches(self: &Arc<Self>) {
+        let ((sender, queue), renewer) = (mpsc::channel(RENEWALS_WAITING_MAX), Arc::downgrade(self));
+        self.route.node.spawn(run(queue, move |renewals| {
+            let renewer = renewer.upgrade();
+            async move { renewer?.renew(renewals, true).await }
         }));
-        self.renewals.set(RenewalQueue(sender)).ok();
+        self.queue.set(RenewalQueue(sender)).ok();
     }
 
     /// Handles a client's request, which the caller has authorized.
     pub(crate) async fn renew_for_client(&self, renewals: Vec<Renewal>) -> Option<Vec<Renewed>> {
         if let [renewal] = &renewals[..] {
             let unchanged = self
+                .route
                 .view
                 .current()
                 .state
@@ -102,150 +49,80 @@ impl Forwarder {
                 .map(|session| (matches!(session.owner, Owner::Machine(_)), Duration::from_millis(session.ttl_ms)));
             // On the leader, renewals that arrive together already share a round.
             if let Some((is_machine, ttl)) = unchanged
-                && (is_machine || self.view.leading().is_none())
+                && (is_machine || self.route.view.leading().is_none())
             {
-                return Some(vec![self.renewals.get()?.renew(renewal.clone(), is_machine.then_some(ttl)).await?]);
+                return Some(vec![self.queue.get()?.renew(renewal.clone(), is_machine.then_some(ttl)).await?]);
             }
         }
         self.renew(renewals, true).await
     }
-}
 
-/// When each machine last renewed through this node, and its TTL.
-struct Arrivals {
-    last: BTreeMap<SessionId, (Instant, Duration)>,
-    pruned: Instant,
-}
-
-impl Arrivals {
-    /// Records a machine's renewal, and returns when it must be sent.
-    fn send_by(&mut self, session: SessionId, ttl: Duration, now: Instant) -> Instant {
-        if now - self.pruned >= PRUNE_INTERVAL {
-            self.last.retain(|_, (at, ttl)| now - *at < *ttl);
-            self.pruned = now;
+    /// The timeout grows with the longest TTL among the sessions, so that this node waits as long as their holders do.
+    fn renewal_timeout(&self, renewals: &[Renewal]) -> Duration {
+        let state = self.route.view.state();
+        let ttl_ms = renewals.iter().filter_map(|renewal| Some(state.session(renewal.session)?.ttl_ms)).max();
+        let ttl = ttl_ms.map(Duration::from_millis);
+        match self.route.node.database() {
+            Some(database) => ATTEMPT_TIMEOUT + CONFIRM_COMMITS * allowance(database, ttl),
+            None => (ATTEMPT_TIMEOUT + self.route.allowance(CONFIRM_COMMITS)).max(ttl.unwrap_or_default() / 4),
         }
-        // Agents renew every quarter of the TTL. An early renewal is awaited, and a late one has no time to spare.
-        let is_scheduled =
-            self.last.insert(session, (now, ttl)).is_some_and(|(at, _)| (ttl / 5..ttl / 3).contains(&(now - at)));
-        if is_scheduled && self.last.len() >= MACHINES_MIN { now + (ttl / WAIT_DIVISOR).min(WAIT_MAX) } else { now }
     }
-}
 
-/// Sends each batch through `send`, without waiting for the response to the one before.
-async fn run<F: Future<Output = Option<Vec<Renewed>>>>(
-    mut queue: mpsc::Receiver<Queued>,
-    send: impl Fn(Vec<Renewal>) -> F,
-) {
-    let mut arrivals = Arrivals { last: BTreeMap::new(), pruned: Instant::now() };
-    let (mut batch, mut in_flight) = (Vec::<Queued>::new(), FuturesUnordered::new());
-    let mut timer = std::pin::pin!(sleep_until(Instant::now()));
-    loop {
-        let waiting = batch.len();
-        tokio::select! {
-            biased;
-            Some(()) = in_flight.next() => continue,
-            () = &mut timer, if waiting > 0 => {}
-            _ = queue.recv_many(&mut batch, BATCH_MAX - waiting) => {
-                let now = Instant::now();
-                let send_by =
-                    |next: &Queued| next.machine_ttl.map_or(now, |ttl| arrivals.send_by(next.renewal.session, ttl, now));
-                // Only a closed queue yields nothing.
-                let Some(due) = batch[waiting..].iter().map(send_by).min() else { return };
-                if due > now && batch.len() < BATCH_MAX {
-                    if waiting == 0 || due < timer.deadline() {
-                        timer.as_mut().reset(due);
+    pub(crate) async fn renew(&self, renewals: Vec<Renewal>, may_forward: bool) -> Option<Vec<Renewed>> {
+        let core = self.route.view.core().filter(|_| self.route.health.divergence().is_none())?;
+        let time_limit = self.renewal_timeout(&renewals);
+
+        // Each change of leader starts the loop again, within the one timeout.
+        let attempt = async {
+            let mut waited = false;
+            loop {
+                match self.route.view.leader_id() {
+                    Some(id) if id == self.route.node.id() => {
+                        // A new leader first applies the entries of earlier terms.
+                        let mut leadership = core.leadership.clone();
+                        let ready = async { leadership.wait_for(Option::is_some).await.is_ok() };
+                        tokio::select! {
+                            biased;
+                            ready = ready => {
+                                return if ready { core.sessions.renew(&renewals).await } else { None };
+                            }
+                            () = self.route.view.leader_changed(core, Some(id)) => {}
+                        }
                     }
-                    continue;
+                    Some(_) if may_forward => {
+                        let Some((id, info)) = self.route.view.leader().filter(|(id, _)| *id != self.route.node.id())
+                        else {
+                            continue;
+                        };
+                        let rpc = RpcRequest::Renew(renewals.clone());
+                        // Boxed, so that the leader's renewals do not carry its size.
+                        let call = Box::pin(self.route.node.call(id, &info.peer_address, &rpc, time_limit));
+                        let is_cut_off = async {
+                            self.route.view.leader_contact().until_unreachable(id).await;
+                            sleep(ELECTION_WAIT).await;
+                        };
+                        tokio::select! {
+                            biased;
+                            response = call => {
+                                return match response {
+                                    Ok(RpcResponse::Renewed(renewed)) => renewed,
+                                    Ok(_) | Err(_) => None,
+                                };
+                            }
+                            // A renewal has no time to wait for a dead leader.
+                            () = self.route.view.leader_changed(core, Some(id)) => {}
+                            // The leader may be alive, so that no election comes. Another node may still reach it.
+                            () = is_cut_off => return None,
+                        }
+                    }
+                    None if may_forward && !waited => {
+                        waited = true;
+                        timeout(ELECTION_WAIT, self.route.view.leader_changed(core, None)).await.ok();
+                    }
+                    _ => return None,
                 }
             }
-        }
-
-        // Close the batch before sending it. A renewal that joined later would be confirmed by a round that started
-        // before it arrived (rule R2).
-        let callers = std::mem::take(&mut batch);
-        let response = send(callers.iter().map(|queued| queued.renewal.clone()).collect());
-        let may_retry = arrivals.last.len() >= MACHINES_MIN;
-        in_flight.push(async move {
-            let mut results = response.await.filter(|results| results.len() == callers.len()).into_iter().flatten();
-            for caller in callers {
-                if let Some(attempt) = results.next().map(Attempt::Done).or(may_retry.then_some(Attempt::Retry)) {
-                    caller.result.send(attempt).ok();
-                }
-            }
-        });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use futures_util::future::join_all;
-    use leaseward_state::Revision;
-
-    use super::*;
-
-    const TTL: Duration = Duration::from_secs(3);
-    const ROUND: Duration = Duration::from_millis(5);
-
-    /// Renews each session twice, `gap` apart. Returns the longest added delay, and the batches of the second pass.
-    async fn renew_twice(sessions: u64, gap: Duration, machine_ttl: Option<Duration>) -> (Duration, usize) {
-        let ((sender, queue), batches) = (mpsc::channel(1_000), Arc::new(AtomicUsize::new(0)));
-        let result = |session: SessionId| Renewed::Alive { leases: None, orders: Revision(session.0) };
-        let sent = Arc::clone(&batches);
-        tokio::spawn(run(queue, move |renewals| {
-            sent.fetch_add(1, Ordering::Relaxed);
-            async move {
-                sleep(ROUND).await;
-                Some(renewals.iter().map(|renewal| result(renewal.session)).collect())
-            }
-        }));
-        let (queue, start) = (&RenewalQueue(sender), Instant::now());
-        let pass = |start: Instant| {
-            join_all((0..sessions).map(move |id| async move {
-                let (session, at) = (SessionId(id), start + Duration::from_millis(id));
-                sleep_until(at).await;
-                assert_eq!(
-                    queue.renew(Renewal { session, known: Revision(0) }, machine_ttl).await,
-                    Some(result(session))
-                );
-                at.elapsed().checked_sub(ROUND).expect("R2: the whole round follows the renewal's arrival")
-            }))
         };
-        assert!(pass(start).await.iter().all(Duration::is_zero), "a first renewal does not wait");
-        batches.store(0, Ordering::Relaxed);
-        (pass(start + gap).await.into_iter().max().unwrap(), batches.load(Ordering::Relaxed))
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn scheduled_renewals_of_many_machines_share_batches() {
-        assert_eq!(renew_twice(100, TTL / 4, Some(TTL)).await, (TTL / 100, 4));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn few_early_late_and_program_renewals_do_not_wait() {
-        for case in
-            [(3, TTL / 4, Some(TTL)), (100, TTL / 20, Some(TTL)), (100, TTL / 2, Some(TTL)), (100, TTL / 4, None)]
-        {
-            assert_eq!(renew_twice(case.0, case.1, case.2).await.0, Duration::ZERO, "{case:?}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_a_node_with_many_machines_retries_through_an_election() {
-        for (sessions, ttl, election, expected) in [
-            (100, Some(TTL), TTL / 10, (100, TTL / 10)),
-            (100, Some(TTL), TTL, (0, TTL / 5)),
-            (3, Some(TTL), TTL / 10, (0, Duration::ZERO)),
-            (100, None, TTL / 10, (0, Duration::ZERO)),
-        ] {
-            let ((sender, queue), began) = (mpsc::channel(1_000), Instant::now());
-            tokio::spawn(run(queue, move |renewals| {
-                std::future::ready((began.elapsed() >= election).then(|| vec![Renewed::Over; renewals.len()]))
-            }));
-            let queue = RenewalQueue(sender);
-            let all = (0..sessions).map(|id| queue.renew(Renewal { session: SessionId(id), known: Revision(0) }, ttl));
-            assert_eq!((join_all(all).await.into_iter().flatten().count(), began.elapsed()), expected);
-        }
+        timeout(time_limit, attempt).await.ok().flatten()
     }
 }

@@ -54,8 +54,8 @@ impl PeerServer {
             RpcRequest::Renew(renewals) => boxed(async move {
                 self.core_for(from)?;
                 Ok(RpcResponse::Renewed(match from.node {
-                    None => self.forwarder.renew_for_client(renewals).await,
-                    Some(_) => self.forwarder.renew(renewals, false).await,
+                    None => self.forwarder.renewer().renew_for_client(renewals).await,
+                    Some(_) => self.forwarder.renewer().renew(renewals, false).await,
                 }))
             }),
             RpcRequest::View { machine, known } => boxed(async move {
@@ -146,7 +146,7 @@ impl PeerServer {
             }
 
             RpcRequest::Remaining(ids) => RpcResponse::Remaining(Vec::from_iter(core()?.sessions.remaining_of(&ids))),
-            RpcRequest::ReadPoint => RpcResponse::ReadPoint(active()?.forwarder.read_point(may_forward).await),
+            RpcRequest::ReadPoint => RpcResponse::ReadPoint(active()?.forwarder.reader().read_point(may_forward).await),
             RpcRequest::Set { set, known } => active()?.set_view(&set, known).await,
             RpcRequest::SetHead(set) => active()?.set_head(&set).await,
             RpcRequest::Lease { lease, known } => active()?.lease_view(&lease, known).await,
