@@ -9,7 +9,10 @@
 
 mod agent;
 mod block;
+mod handshake;
 pub(super) mod idle;
+mod outcome;
+mod renewal;
 mod security;
 pub mod timer;
 mod views;
@@ -20,10 +23,9 @@ use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::doc::Doc;
 use leaseward_state::named_polls::NamedPoll;
-use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::service::ServiceOrder;
 use leaseward_state::tls::CertificateStatus;
-use leaseward_state::{FencingToken, LeaseName, MachineName, Reply, Request, Revision, SessionId, SetName};
+use leaseward_state::{FencingToken, LeaseName, MachineName, Request, Revision, SessionId, SetName};
 use serde::{Deserialize, Serialize};
 
 use crate::stored::{Entry, LogPosition, Membership, StoredMembership, Vote};
@@ -45,92 +47,11 @@ pub use self::RpcRequest as Ask;
 #[doc(hidden)]
 pub use self::RpcResponse as Answer;
 pub use self::agent::{ActionRequest, AgentQuery, AgentQueryKind, AgentQueryResult, ServerAction};
+pub use self::handshake::{Hello, PROTOCOL, Purpose, Welcome};
+pub use self::outcome::Outcome;
+pub use self::renewal::{HeldLeases, LeaderAckAges, Renewal, Renewed};
 pub use self::security::{EnrolRequest, Issued};
 pub use self::views::{LeaseView, MachineView, SetOrder, SetView, VersionOrder};
-
-/// The protocol version. Both sides of a connection must use the same one.
-pub const PROTOCOL: u16 = 1;
-
-/// What a connection is for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Purpose {
-    /// Consensus between voters and learners.
-    Control,
-    /// Blobs and snapshots.
-    Bulk,
-    /// Agents, host programs and nodes that want to join.
-    Client,
-}
-
-/// The first frame on a connection, which identifies the caller.
-///
-/// The receiver refuses another protocol version, another cluster, and a second live process with the same node ID.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
-    /// [`PROTOCOL`].
-    pub protocol: u16,
-    /// The expected cluster ID, or `None` if the client does not know it yet.
-    pub cluster: Option<u128>,
-    /// The caller's node ID, or `None` for a client.
-    pub node: Option<NodeId>,
-    /// A random ID of the calling process, which tells apart two processes that claim one node ID.
-    pub instance: u128,
-    /// What the connection is for.
-    pub purpose: Purpose,
-}
-
-/// The response to a [`Hello`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Welcome {
-    /// The connection is accepted.
-    Welcome {
-        /// The ID of the responding node's cluster.
-        cluster: u128,
-        /// The ID of the responding node.
-        node: NodeId,
-        /// A random ID of the responding process.
-        instance: u128,
-    },
-    /// The connection is refused and will be closed.
-    Refused {
-        /// The stable code of the reason.
-        code: String,
-        /// Why the connection is refused, for people to read.
-        why: String,
-    },
-}
-
-/// A renewal of one session.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Renewal {
-    /// The session to renew.
-    pub session: SessionId,
-    /// The revision of its leases that the holder knows.
-    pub known: Revision,
-}
-
-/// The result of one renewal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Renewed {
-    /// The session is valid for another full TTL. The holder must count from when it sent the renewal (rule R1).
-    Alive {
-        /// The session's leases, if they changed since the revision that the holder knows.
-        leases: Option<HeldLeases>,
-        /// The revision of the machine's orders, if it is a machine's session.
-        orders: Revision,
-    },
-    /// The session has ended, or the leader has begun to end it. The holder must give up its leases.
-    Over,
-}
-
-/// The leases that a session holds.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldLeases {
-    /// The revision at which they last changed.
-    pub revision: Revision,
-    /// Each lease with its fencing token.
-    pub leases: Vec<(LeaseName, FencingToken)>,
-}
 
 /// A node's own view of its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -430,6 +351,32 @@ pub enum RpcRequest {
 }
 
 impl RpcRequest {
+    /// Returns whether only nodes of the cluster may send this request.
+    #[must_use]
+    pub fn is_for_peers(&self) -> bool {
+        matches!(
+            self,
+            Self::Append { .. }
+                | Self::Vote { .. }
+                | Self::PreVote { .. }
+                | Self::Confirm { .. }
+                | Self::Recall { .. }
+                | Self::SnapshotBegin { .. }
+                | Self::SnapshotPiece { .. }
+                | Self::SnapshotEnd { .. }
+                | Self::TakeOver { .. }
+                | Self::PutFrames(_)
+                | Self::PutDelta(_)
+                | Self::Told { .. }
+                | Self::Digest(_)
+                | Self::Remaining(_)
+                | Self::PlaintextCallers
+                | Self::Announce { .. }
+                | Self::DatabaseHealth
+                | Self::Stats
+        )
+    }
+
     /// Returns whether the response carries content, up to a full frame, and is sent without a long poll.
     #[must_use]
     pub fn is_for_content(&self) -> bool {
@@ -475,15 +422,6 @@ pub enum MemberChange {
         /// The replacement, which must not be a voter yet.
         by: NodeId,
     },
-}
-
-/// How long ago a voter last acknowledged a leader, in milliseconds. Never an overestimate (rule R4).
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaderAckAges {
-    /// The ages for individually tracked sessions.
-    pub named_ms: Vec<(SessionId, u64)>,
-    /// The age for all other sessions.
-    pub others_ms: u64,
 }
 
 /// The response to an [`RpcRequest`].
@@ -598,24 +536,6 @@ pub enum RpcResponse {
     Busy(u32),
 }
 
-/// The result of a proposal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
-    /// The command is committed and applied.
-    Committed {
-        /// The revision at which the command was applied.
-        revision: Revision,
-        /// The state machine's reply, which may be a refusal.
-        reply: Reply,
-    },
-    /// No leader accepted the command, so it was not appended.
-    NotLeader,
-    /// The command may or may not take effect. Retry only with the same idempotency key.
-    Unknown,
-    /// The command was rejected before it was appended. The text may start with an `LWnnnn: ` code.
-    Overloaded(String),
-}
-
 /// The result of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Appended {
@@ -627,54 +547,4 @@ pub enum Appended {
     Conflict,
     /// The follower knows a newer vote. The sender must step down.
     HigherVote(Vote),
-}
-
-impl From<Result<Committed, NotCommitted>> for Outcome {
-    fn from(result: Result<Committed, NotCommitted>) -> Self {
-        match result {
-            Ok(committed) => Self::Committed { revision: committed.revision, reply: committed.reply },
-            Err(NotCommitted::NoLeader) => Self::NotLeader,
-            Err(NotCommitted::Unknown) => Self::Unknown,
-            Err(NotCommitted::Overloaded(reason)) => Self::Overloaded(reason),
-        }
-    }
-}
-
-impl From<Outcome> for Result<Committed, NotCommitted> {
-    fn from(outcome: Outcome) -> Self {
-        match outcome {
-            Outcome::Committed { revision, reply } => Ok(Committed { revision, reply }),
-            Outcome::NotLeader => Err(NotCommitted::NoLeader),
-            Outcome::Unknown => Err(NotCommitted::Unknown),
-            Outcome::Overloaded(reason) => Err(NotCommitted::Overloaded(reason)),
-        }
-    }
-}
-
-impl RpcRequest {
-    /// Returns whether only nodes of the cluster may send this request.
-    #[must_use]
-    pub fn is_for_peers(&self) -> bool {
-        matches!(
-            self,
-            Self::Append { .. }
-                | Self::Vote { .. }
-                | Self::PreVote { .. }
-                | Self::Confirm { .. }
-                | Self::Recall { .. }
-                | Self::SnapshotBegin { .. }
-                | Self::SnapshotPiece { .. }
-                | Self::SnapshotEnd { .. }
-                | Self::TakeOver { .. }
-                | Self::PutFrames(_)
-                | Self::PutDelta(_)
-                | Self::Told { .. }
-                | Self::Digest(_)
-                | Self::Remaining(_)
-                | Self::PlaintextCallers
-                | Self::Announce { .. }
-                | Self::DatabaseHealth
-                | Self::Stats
-        )
-    }
 }
