@@ -1,7 +1,7 @@
 //! Periodic maintenance: watches the consensus core, takes and verifies snapshots, purges the log and checks free disk
 //! space.
 
-mod space_keeper;
+mod space_reclaimer;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use leaseward_state::Code;
 use tokio::time::{Instant, interval};
 use tracing::warn;
 
-use self::space_keeper::SpaceKeeper;
+use self::space_reclaimer::SpaceReclaimer;
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, PEER_ACKS_INTERVAL, SNAPSHOT_VERIFY_INTERVAL};
 use crate::net::prefetch;
@@ -64,7 +64,7 @@ pub(crate) async fn run(
     let (mut purgeable, mut purged) = (0, 0);
     let mut persister = PeerAckPersister::default();
     let mut leader_transfer = LeaderTransfer::default();
-    let mut space_keeper = SpaceKeeper::default();
+    let mut space_reclaimer = SpaceReclaimer::default();
     // The start has read only the head of the snapshot, so the first verification is due soon.
     let (mut verified, mut is_verified) = (Instant::now(), false);
 
@@ -97,10 +97,10 @@ pub(crate) async fn run(
             purgeable = too_large.max(snapshot.saturating_sub(ENTRIES_KEPT)).min(snapshot);
         }
 
-        let space = space_keeper.check(&view, health.disk(), snapshot, snapshot_bytes, behind).await;
+        let space = space_reclaimer.check(&view, health.disk(), snapshot, snapshot_bytes, behind).await;
         if space.is_tight() {
             purgeable = snapshot;
-            space_keeper.sweep_keys(&view, &forwarder);
+            space_reclaimer.sweep_keys(&view, &forwarder);
         }
 
         if purgeable > purged {

@@ -10,12 +10,12 @@ use crate::limits::{DAMAGED_STORES_KEPT, FREE_BYTES_MIN, STORE_SLACK_BYTES, STOR
 
 /// Decides when a store's files are worth rewriting.
 #[derive(Default)]
-pub(super) struct Waste {
+pub(super) struct RewritePolicy {
     /// Twice the ratio of size to content after the last rewrite. A rewrite that gains little is then not repeated.
     factor: u64,
 }
 
-impl Waste {
+impl RewritePolicy {
     /// Returns the size of a store with this many bytes of content, if it is too large and a copy fits on the disk.
     pub(super) fn excessive_size(&self, dir: &Path, content: u64) -> Option<u64> {
         let allowed = content.saturating_mul(self.factor.max(STORE_WASTE_FACTOR)).saturating_add(STORE_SLACK_BYTES);

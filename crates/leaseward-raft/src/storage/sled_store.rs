@@ -30,7 +30,7 @@ use crate::limits::{
     STORE_BATCH_BYTES, STORE_BATCH_RECORDS, STORE_MEASURE_INTERVAL,
 };
 use crate::runtime::background;
-use crate::storage::sled_files::{self, Waste, remove_partial_snapshots, set_aside};
+use crate::storage::sled_files::{self, RewritePolicy, remove_partial_snapshots, set_aside};
 use crate::storage::store::{AppliedTo, Change, StateStore, Unusable};
 
 const STORED: Kind = Kind { name: "state record", code: 0x20, version: 1, max: STORED_BYTES_MAX };
@@ -57,7 +57,7 @@ pub struct SledStore {
     chunk_counts: BTreeMap<Vec<u8>, u8>,
     /// The checksum of all pairs, or `None` if the marker's applies.
     sum: Option<Sum>,
-    waste: Waste,
+    rewrite_policy: RewritePolicy,
     measured: Option<Instant>,
 }
 
@@ -169,8 +169,8 @@ impl SledStore {
     }
 
     fn from_db(dir: &Path, db: sled::Db) -> Self {
-        let (chunk_counts, sum, waste, measured) = Default::default();
-        Self { dir: dir.to_owned(), db: Some(db), file: file_id(dir), chunk_counts, sum, waste, measured }
+        let (chunk_counts, sum, rewrite_policy, measured) = Default::default();
+        Self { dir: dir.to_owned(), db: Some(db), file: file_id(dir), chunk_counts, sum, rewrite_policy, measured }
     }
 
     fn db(&self) -> &sled::Db {
@@ -221,13 +221,13 @@ impl SledStore {
         }
         self.measured = Some(Instant::now());
         let content = self.sum.map_or(0, |sum| sum.bytes.max(0).cast_unsigned());
-        let Some(before) = self.waste.excessive_size(&self.dir, content) else { return Ok(()) };
+        let Some(before) = self.rewrite_policy.excessive_size(&self.dir, content) else { return Ok(()) };
 
         let replaced = self.rewrite(Self::copy_to)?;
         if self.marker()?.map(|(_, sum)| sum.hash) != self.sum.map(|sum| sum.hash) {
             return Err(Unusable("it was lost while its files were replaced".into()));
         }
-        let after = self.waste.accept_size(&self.dir, content);
+        let after = self.rewrite_policy.accept_size(&self.dir, content);
         match replaced {
             Ok(()) => info!(before, after, "rewrote the state store to free dead space"),
             Err(error) => warn!(%error, "cannot rewrite the state store to free dead space"),

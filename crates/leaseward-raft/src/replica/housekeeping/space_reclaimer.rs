@@ -25,7 +25,7 @@ const SWEEP_PAUSE: Duration = Duration::from_millis(500);
 const MEASURE_SHARE: u32 = 20;
 
 #[derive(Default)]
-pub(super) struct SpaceKeeper {
+pub(super) struct SpaceReclaimer {
     measurement: Option<Measurement>,
     /// The index of the snapshot behind which space was last freed, and when.
     freed: Option<(u64, Instant)>,
@@ -39,7 +39,7 @@ struct Measurement {
     valid_until: Instant,
 }
 
-impl SpaceKeeper {
+impl SpaceReclaimer {
     /// Updates and returns the node's space, given the newest snapshot's index and size, and the log's size after it.
     pub(super) async fn check(
         &mut self,
