@@ -66,7 +66,7 @@ impl From<std::io::Error> for CallError {
     }
 }
 
-type Waiting = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<RpcResponse>>>>>;
+type PendingCalls = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<RpcResponse>>>>>;
 
 /// An open connection. Clones share it; it closes when the last clone is dropped.
 #[derive(Clone)]
@@ -76,13 +76,13 @@ pub struct Connection {
 
 struct Shared {
     frames: Outbox,
-    waiting: Waiting,
+    waiting: PendingCalls,
     next: AtomicU64,
     closed: watch::Sender<bool>,
     retired: watch::Sender<bool>,
     address: String,
     received: BytesReceived,
-    observed: Arc<Observed>,
+    observed: Arc<ResponseStats>,
     path: Path,
     tasks: Vec<AbortHandle>,
     kind: Kind,
@@ -93,12 +93,12 @@ struct Shared {
 
 /// What the connection's reader has learned from the responses.
 #[derive(Default)]
-struct Observed {
+struct ResponseStats {
     feature_level: OnceLock<u32>,
     last_frame_bytes: AtomicUsize,
 }
 
-impl Observed {
+impl ResponseStats {
     async fn read(&self, stream: &mut (impl AsyncRead + Unpin), kind: Kind) -> Result<(u64, RpcResponse), FrameError> {
         let head = frame::head(stream, kind).await?;
         self.last_frame_bytes.store(head.size, Ordering::Relaxed);
@@ -176,14 +176,14 @@ impl Connection {
         let (read, write) = split(stream);
         let (frames, queue) = outbox();
         let close = watch::Sender::new(false);
-        let waiting: Waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
+        let waiting: PendingCalls = Arc::new(Mutex::new(Some(BTreeMap::new())));
 
         let received = BytesReceived::default();
         let read = CountingReader::to(read, received.clone());
         let (pending, close_reader, measured) = (Arc::clone(&waiting), close.clone(), path.clone());
         // A larger response bypasses the buffer.
         let capacity = if hello.node.is_some() { 64 << 10 } else { 8 << 10 };
-        let observed = Arc::<Observed>::default();
+        let observed = Arc::<ResponseStats>::default();
         let observer = Arc::clone(&observed);
         let reader = spawn(async move {
             let mut read = BufReader::with_capacity(capacity, read);
@@ -474,7 +474,7 @@ fn closed() -> CallError {
 }
 
 struct PendingRequestGuard<'a> {
-    waiting: &'a Waiting,
+    waiting: &'a PendingCalls,
     id: u64,
 }
 

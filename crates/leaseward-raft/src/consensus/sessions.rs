@@ -32,7 +32,7 @@ use leaseward_state::session::Owner;
 use leaseward_state::{Revision, SessionId, State, Term};
 use tokio::sync::{Notify, watch};
 
-use self::backlog::Unconfirmed;
+use self::backlog::UnconfirmedRenewals;
 use self::table::Table;
 use self::timekeeper::run_timekeeper;
 use crate::consensus::confirm::Confirmer;
@@ -57,7 +57,7 @@ struct Shared {
     /// The term in which this node leads and has applied the log that it inherited.
     leadership: watch::Receiver<Option<Term>>,
     table: Mutex<Table>,
-    unconfirmed: Unconfirmed,
+    unconfirmed: UnconfirmedRenewals,
     changed: Notify,
     times: RenewalTimes,
     /// See [`Sessions::resume_after_own_term`].
@@ -85,7 +85,7 @@ impl Sessions {
             published,
             leadership,
             table,
-            unconfirmed: Unconfirmed::default(),
+            unconfirmed: UnconfirmedRenewals::default(),
             changed,
             times: RenewalTimes::default(),
             resume_slack: OnceLock::new(),

@@ -32,7 +32,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Entry, DatabaseError> {
 }
 
 #[derive(Default)]
-struct Recent {
+struct RecentEntries {
     /// Consecutive entries, each with the position before it and its size.
     entries: VecDeque<(LogPosition, Entry, usize)>,
     bytes: usize,
@@ -42,7 +42,7 @@ pub(super) struct Applier {
     machine: tokio::sync::Mutex<Option<StateMachine>>,
     published: watch::Receiver<Published>,
     metrics: watch::Sender<Metrics>,
-    recent: Mutex<Recent>,
+    recent: Mutex<RecentEntries>,
     /// The last entry that this node ever applied. After a restart, the state may be behind it.
     pub(super) mark: watch::Sender<Option<LogPosition>>,
 }
@@ -122,7 +122,7 @@ impl Applier {
     pub(super) async fn install(&self, state: leaseward_state::State, applied: AppliedTo) {
         let mut machine = self.machine.lock().await;
         if let Some(machine) = machine.as_mut().filter(|_| applied.position.is_some_and(|at| at.index > self.index())) {
-            *self.recent.lock().expect("lock is not poisoned") = Recent::default();
+            *self.recent.lock().expect("lock is not poisoned") = RecentEntries::default();
             machine.replace(state, applied).await;
             self.report();
         }

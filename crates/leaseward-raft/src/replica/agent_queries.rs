@@ -26,18 +26,18 @@ const FULL: Code = Code::Overloaded;
 
 /// The agent queries that are pending at this node.
 pub(crate) struct AgentQueries {
-    waiting: Mutex<BTreeMap<u128, Waiting>>,
+    waiting: Mutex<BTreeMap<u128, PendingQuery>>,
     changed: watch::Sender<()>,
 }
 
-struct Waiting {
+struct PendingQuery {
     machine: MachineName,
     /// `None` once a query that is handled in the background has been delivered.
     query: Option<AgentQuery>,
     result_sender: Option<oneshot::Sender<AgentQueryResult>>,
 }
 
-impl Waiting {
+impl PendingQuery {
     fn deliver(&mut self) -> Option<AgentQuery> {
         // The agent handles these in the background, and polls again meanwhile.
         self.query
@@ -61,7 +61,7 @@ impl Default for AgentQueries {
 }
 
 impl AgentQueries {
-    fn waiting(&self) -> std::sync::MutexGuard<'_, BTreeMap<u128, Waiting>> {
+    fn waiting(&self) -> std::sync::MutexGuard<'_, BTreeMap<u128, PendingQuery>> {
         self.waiting.lock().expect("lock is not poisoned")
     }
 
@@ -77,7 +77,7 @@ impl AgentQueries {
                 return Some(AgentQueryResult::Failed { code: FULL.into(), why });
             }
             let query = Some(AgentQuery { id, about: kind });
-            waiting.insert(id, Waiting { machine, query, result_sender: Some(send) });
+            waiting.insert(id, PendingQuery { machine, query, result_sender: Some(send) });
         }
         let _withdraw = WithdrawGuard { queries: self, id };
         self.changed.send_replace(());
@@ -86,7 +86,8 @@ impl AgentQueries {
 
     /// Long-polls for a query to a machine. Returns `None` on timeout. Cancel safe.
     pub(crate) async fn next(&self, machine: &MachineName) -> Option<AgentQuery> {
-        let deliver = || self.waiting().values_mut().filter(|it| it.machine == *machine).find_map(Waiting::deliver);
+        let deliver =
+            || self.waiting().values_mut().filter(|it| it.machine == *machine).find_map(PendingQuery::deliver);
         timeout(AGENT_QUERY_POLL, self.until(deliver)).await.ok()
     }
 

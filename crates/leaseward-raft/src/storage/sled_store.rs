@@ -56,7 +56,7 @@ pub struct SledStore {
     /// How many chunks a record spans, where it is more than one: a lease with thousands of waiters.
     chunk_counts: BTreeMap<Vec<u8>, u8>,
     /// The checksum of all pairs, or `None` if the marker's applies.
-    sum: Option<Sum>,
+    sum: Option<Checksum>,
     rewrite_policy: RewritePolicy,
     measured: Option<Instant>,
 }
@@ -64,13 +64,13 @@ pub struct SledStore {
 /// An order-independent checksum of key-value pairs. sled falls back to an older page if the newest is corrupt. Each
 /// pair is then valid, but together they form a state that never existed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Sum {
+struct Checksum {
     hash: u128,
     /// The size of the pairs. It is not stored, so it is complete only after the store was read or replaced.
     bytes: i64,
 }
 
-impl Sum {
+impl Checksum {
     fn for_entry(key: &[u8], value: &[u8]) -> Self {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&(key.len() as u64).to_le_bytes()).update(key).update(value);
@@ -89,19 +89,19 @@ impl Sum {
 #[derive(Default)]
 struct Changes {
     batch: sled::Batch,
-    sum: Sum,
+    sum: Checksum,
     /// What this batch has already put under a key.
-    fresh: HashMap<Vec<u8>, Sum>,
+    fresh: HashMap<Vec<u8>, Checksum>,
 }
 
 impl Changes {
     fn set(&mut self, db: &sled::Db, key: Vec<u8>, value: Option<&[u8]>) -> Result<(), Unusable> {
-        let new = value.map_or_else(Sum::default, |value| Sum::for_entry(&key, value));
+        let new = value.map_or_else(Checksum::default, |value| Checksum::for_entry(&key, value));
         let old = match self.fresh.get(&key) {
             Some(old) => *old,
             None => {
                 let old = db.get(&key).map_err(|error| Unusable(error.to_string()))?;
-                old.map_or_else(Sum::default, |old| Sum::for_entry(&key, &old))
+                old.map_or_else(Checksum::default, |old| Checksum::for_entry(&key, &old))
             }
         };
         self.sum.put(old, new);
@@ -178,13 +178,13 @@ impl SledStore {
     }
 
     /// Returns the applied marker, with the checksum of the records.
-    fn marker(&self) -> Result<Option<(AppliedTo, Sum)>, Unusable> {
+    fn marker(&self) -> Result<Option<(AppliedTo, Checksum)>, Unusable> {
         let Some(marker) = self.db().get(APPLIED_KEY).map_err(|error| Unusable(error.to_string()))? else {
             return Ok(None);
         };
         let opened = codec::open(APPLIED, &marker).and_then(|bytes| codec::decode(APPLIED.name, bytes));
         let (applied, sum) = opened.map_err(|error| Unusable(error.to_string()))?;
-        Ok(Some((applied, Sum { hash: sum, bytes: 0 })))
+        Ok(Some((applied, Checksum { hash: sum, bytes: 0 })))
     }
 
     fn exclusive<T>(&self, change: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, Unusable> {
@@ -445,7 +445,7 @@ impl SledStore {
         let mut records = Vec::new();
         let mut assembled: Vec<u8> = Vec::new();
         let mut name: Vec<u8> = Vec::new();
-        let mut sum = Sum::default();
+        let mut sum = Checksum::default();
         self.chunk_counts.clear();
         let finish = |assembled: &mut Vec<u8>, records: &mut Vec<_>| -> Result<(), Unusable> {
             if !assembled.is_empty() {
@@ -471,7 +471,7 @@ impl SledStore {
                 self.chunk_counts.insert(record_name.to_vec(), part + 1);
             }
             assembled.extend_from_slice(&value);
-            sum.put(Sum::default(), Sum::for_entry(&key, &value));
+            sum.put(Checksum::default(), Checksum::for_entry(&key, &value));
         }
         finish(&mut assembled, &mut records)?;
 
@@ -508,7 +508,7 @@ impl StateStore for SledStore {
     fn write_from(&mut self, changes: &mut dyn Iterator<Item = Change>, applied: &AppliedTo) -> Result<(), Unusable> {
         let mut sum = match self.sum.take() {
             Some(sum) => sum,
-            None => self.marker()?.map_or_else(Sum::default, |(_, sum)| sum),
+            None => self.marker()?.map_or_else(Checksum::default, |(_, sum)| sum),
         };
         let mut changes = changes.peekable();
         let mut pending = next_batch(&mut changes);
@@ -558,7 +558,7 @@ impl StateStore for SledStore {
         self.chunk_counts.clear();
         self.sum = None;
 
-        let (mut sum, mut records) = (Sum::default(), records.peekable());
+        let (mut sum, mut records) = (Checksum::default(), records.peekable());
         while records.peek().is_some() {
             let mut staged = Changes { sum, ..Changes::default() };
             for (key, record) in &next_batch(&mut records) {

@@ -48,12 +48,12 @@ impl Backlog {
 
 /// The renewals that have reached the leader, and wait for their confirmation round.
 #[derive(Default)]
-pub(super) struct Unconfirmed(Mutex<BTreeMap<u64, Vec<SessionId>>>);
+pub(super) struct UnconfirmedRenewals(Mutex<BTreeMap<u64, Vec<SessionId>>>);
 
-/// Keeps a request in [`Unconfirmed`] until it is dropped.
-pub(super) struct Registration<'a>(&'a Unconfirmed, u64);
+/// Keeps a request in [`UnconfirmedRenewals`] until it is dropped.
+pub(super) struct Registration<'a>(&'a UnconfirmedRenewals, u64);
 
-impl Unconfirmed {
+impl UnconfirmedRenewals {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<SessionId>>> {
         self.0.lock().expect("lock is not poisoned")
     }

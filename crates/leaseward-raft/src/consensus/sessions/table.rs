@@ -42,7 +42,7 @@ pub(super) struct Table {
     pub(super) sessions: BTreeMap<SessionId, (Reading, Duration)>,
     pub(super) delays: BTreeMap<Delay, Reading>,
     /// Ordered by the raw clock. The other clock is checked when an item comes due.
-    pub(super) due: BTreeSet<(Duration, Due)>,
+    pub(super) due: BTreeSet<(Duration, DeadlineKey)>,
     pub(super) closing: BTreeSet<SessionId>,
     /// The sessions that were renewed under this leadership, and whether the last renewal came early in the TTL.
     pub(super) renewed_sessions: BTreeMap<SessionId, bool>,
@@ -66,7 +66,7 @@ pub(super) struct InheritedRenewals {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Due {
+pub(super) enum DeadlineKey {
     Session(SessionId),
     Delay(Delay),
 }
@@ -104,15 +104,15 @@ impl Table {
     pub(super) fn set_deadline(&mut self, id: SessionId, deadline: Reading, ttl: Duration) -> Option<Reading> {
         let previous = self.sessions.insert(id, (deadline, ttl)).map(|(old, _)| old);
         if let Some(old) = previous {
-            self.due.remove(&(old.raw, Due::Session(id)));
+            self.due.remove(&(old.raw, DeadlineKey::Session(id)));
         }
-        self.due.insert((deadline.raw, Due::Session(id)));
+        self.due.insert((deadline.raw, DeadlineKey::Session(id)));
         previous
     }
 
     pub(super) fn remove_session(&mut self, id: SessionId) {
         if let Some((deadline, _)) = self.sessions.remove(&id) {
-            self.due.remove(&(deadline.raw, Due::Session(id)));
+            self.due.remove(&(deadline.raw, DeadlineKey::Session(id)));
         }
         self.closing.remove(&id);
         self.renewed_sessions.remove(&id);
@@ -122,7 +122,7 @@ impl Table {
 
     pub(super) fn set_delay(&mut self, delay: Delay, deadline: Reading) {
         self.remove_delays(&delay.0);
-        self.due.insert((deadline.raw, Due::Delay(delay.clone())));
+        self.due.insert((deadline.raw, DeadlineKey::Delay(delay.clone())));
         self.delays.insert(delay, deadline);
     }
 
@@ -131,7 +131,7 @@ impl Table {
         let delays: Vec<Delay> = later.take_while(|(name, _)| name == lease).cloned().collect();
         for delay in delays {
             if let Some(deadline) = self.delays.remove(&delay) {
-                self.due.remove(&(deadline.raw, Due::Delay(delay)));
+                self.due.remove(&(deadline.raw, DeadlineKey::Delay(delay)));
             }
         }
     }
@@ -192,11 +192,11 @@ impl Table {
         self.due.clear();
         for (id, (deadline, _)) in &mut self.sessions {
             *deadline = deadline.after(gap);
-            self.due.insert((deadline.raw, Due::Session(*id)));
+            self.due.insert((deadline.raw, DeadlineKey::Session(*id)));
         }
         for (delay, deadline) in &mut self.delays {
             *deadline = deadline.after(gap);
-            self.due.insert((deadline.raw, Due::Delay(delay.clone())));
+            self.due.insert((deadline.raw, DeadlineKey::Delay(delay.clone())));
         }
     }
 
@@ -231,24 +231,24 @@ impl Table {
     /// Removes the timers that are due. Sessions are marked as closing here, before their end is proposed (R5).
     pub(super) fn take_due(&mut self, now: Reading) -> (Vec<SessionId>, Vec<Delay>) {
         let (mut sessions, mut delays) = (Vec::new(), Vec::new());
-        let reached: Vec<Due> =
+        let reached: Vec<DeadlineKey> =
             self.due.iter().take_while(|(raw, _)| *raw <= now.raw).map(|(_, due)| due.clone()).collect();
         for due in reached {
             match due {
-                Due::Session(id) => {
+                DeadlineKey::Session(id) => {
                     let Some((deadline, ttl)) = self.sessions.get(&id).copied() else { continue };
                     if now.until(deadline).is_zero() && !self.backlog.delays(id, deadline, ttl, now) {
-                        self.due.remove(&(deadline.raw, Due::Session(id)));
+                        self.due.remove(&(deadline.raw, DeadlineKey::Session(id)));
                         if !broken(Rule::R5) {
                             self.closing.insert(id);
                         }
                         sessions.push(id);
                     }
                 }
-                Due::Delay(delay) => {
+                DeadlineKey::Delay(delay) => {
                     let Some(deadline) = self.delays.get(&delay).copied() else { continue };
                     if now.until(deadline).is_zero() {
-                        self.due.remove(&(deadline.raw, Due::Delay(delay.clone())));
+                        self.due.remove(&(deadline.raw, DeadlineKey::Delay(delay.clone())));
                         delays.push(delay);
                     }
                 }
@@ -260,8 +260,8 @@ impl Table {
     pub(super) fn next(&self, now: Reading) -> Option<Duration> {
         let (_, due) = self.due.first()?;
         let deadline = match due {
-            Due::Session(id) => self.sessions.get(id)?.0,
-            Due::Delay(delay) => *self.delays.get(delay)?,
+            DeadlineKey::Session(id) => self.sessions.get(id)?.0,
+            DeadlineKey::Delay(delay) => *self.delays.get(delay)?,
         };
         Some(now.until(deadline))
     }
