@@ -42,7 +42,7 @@ pub use hosting::Hosting;
 pub use replica::health::credentials::{note_refusal, note_token_use};
 pub use replica::health::marker::{former_peers, save_former_peers, successor_in};
 pub use replica::membership::founding::{Listed, check_no_cluster, probe_listed};
-pub use replica::membership::readiness::Unready;
+pub use replica::membership::readiness::NotReadyReason;
 pub use replica::membership::sites::Site;
 pub use replica::restore::peers::Peers;
 pub use replica::restore::unfinished::{AWAITS_INIT, OldNode};

@@ -63,7 +63,7 @@ use crate::replica::forward::Forwarder;
 use crate::replica::health::Health;
 use crate::replica::local::LocalNode;
 use crate::replica::membership::Members;
-use crate::replica::membership::readiness::Unready;
+use crate::replica::membership::readiness::NotReadyReason;
 use crate::replica::rpc::PeerServer;
 use crate::replica::view::NodeView;
 use crate::tls::Tls;
@@ -331,7 +331,7 @@ impl Replica {
 ///
 /// # Errors
 /// What it still waits for.
-pub fn check_ready(replica: &Replica) -> crate::BoxedFuture<'_, Result<(), Unready>> {
+pub fn check_ready(replica: &Replica) -> crate::BoxedFuture<'_, Result<(), NotReadyReason>> {
     Box::pin(replica.parts.members.check_ready())
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::Tls;
-use leaseward_raft::{Hosting, Replica, Settings, Start, StartOptions, Unready, check_no_cluster, check_ready};
+use leaseward_raft::{Hosting, NotReadyReason, Replica, Settings, Start, StartOptions, check_no_cluster, check_ready};
 use leaseward_state::Code;
 use leaseward_state::tls::TlsMode;
 use tokio::time::{Instant, sleep};
@@ -83,10 +83,10 @@ pub(crate) struct StartWait {
 }
 
 impl StartWait {
-    fn is_over(self, readiness: Result<(), Unready>, voters: usize, waited: Duration) -> bool {
+    fn is_over(self, readiness: Result<(), NotReadyReason>, voters: usize, waited: Duration) -> bool {
         match readiness {
             Ok(()) if voters >= self.voters => true,
-            Err(Unready::Unreached | Unready::Replacing) if self.is_listed => false,
+            Err(NotReadyReason::Unreached | NotReadyReason::Replacing) if self.is_listed => false,
             _ => waited >= BOUNDED_WAIT,
         }
     }
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn listed_node_never_starts_unreached_and_no_other_start_hangs() {
         let (listed, joined) = (StartWait { is_listed: true, voters: 3 }, StartWait { is_listed: false, voters: 0 });
-        for reason in [Unready::Unreached, Unready::Replacing] {
+        for reason in [NotReadyReason::Unreached, NotReadyReason::Replacing] {
             assert!(!listed.is_over(Err(reason), 3, Duration::MAX));
             assert!(!joined.is_over(Err(reason), 3, Duration::ZERO) && joined.is_over(Err(reason), 3, BOUNDED_WAIT));
         }

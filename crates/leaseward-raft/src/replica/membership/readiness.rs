@@ -17,7 +17,7 @@ use crate::types::{NodeId, VotingEligibility};
 
 /// What a node still waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unready {
+pub enum NotReadyReason {
     /// No leader keeps its state current.
     Unreached,
     /// The node's predecessor is still a member, or a change of the voters is in progress.
@@ -26,7 +26,7 @@ pub enum Unready {
     Unpromoted,
 }
 
-impl Unready {
+impl NotReadyReason {
     /// Returns why the node is not ready, for people to read.
     #[must_use]
     pub fn text(self) -> &'static str {
@@ -39,15 +39,15 @@ impl Unready {
 }
 
 impl Members {
-    pub(crate) async fn check_ready(&self) -> Result<(), Unready> {
+    pub(crate) async fn check_ready(&self) -> Result<(), NotReadyReason> {
         if self.view.is_leaderless() || self.health.quarantined().is_some() {
-            return Err(Unready::Unreached);
+            return Err(NotReadyReason::Unreached);
         }
         if self.has_settled.load(Ordering::Relaxed) || SafetyRule::Readiness.is_disabled() {
             return Ok(());
         }
 
-        let now = self.forwarder.read().await.map_err(|_| Unready::Unreached)?;
+        let now = self.forwarder.read().await.map_err(|_| NotReadyReason::Unreached)?;
         let (membership, policy) = (&now.applied.membership.membership, now.state.policy());
         // In maintenance mode, autopilot replaces no voter for being unreachable.
         let replaces_lost = policy.maintenance.is_none() && self.node.database().is_none();
@@ -58,7 +58,7 @@ impl Members {
             if self.node.database().is_some()
                 || lacks_voter(membership, &running, policy.voters_max as usize, replaces_lost)
             {
-                return Err(Unready::Unpromoted);
+                return Err(NotReadyReason::Unpromoted);
             }
         }
 
@@ -71,14 +71,18 @@ impl Members {
 
 /// Checks that the node `own_id` has taken its predecessor's place. Returns whether it is a standby that may get a
 /// vote.
-fn may_be_promoted(membership: &Membership, own_id: NodeId, replaces_lost: bool) -> Result<bool, Unready> {
-    let own = membership.nodes.get(&own_id).ok_or(Unready::Unreached)?;
-    let ([voters], None) = (&membership.voters[..], own.replaces) else { return Err(Unready::Replacing) };
+fn may_be_promoted(membership: &Membership, own_id: NodeId, replaces_lost: bool) -> Result<bool, NotReadyReason> {
+    let own = membership.nodes.get(&own_id).ok_or(NotReadyReason::Unreached)?;
+    let ([voters], None) = (&membership.voters[..], own.replaces) else { return Err(NotReadyReason::Replacing) };
     let is_standby = !voters.contains(&own_id) && own.standing != VotingEligibility::Learner;
 
     // A predecessor with another name is known by its address.
     let had_address = |id: &NodeId| membership.nodes.get(id).is_some_and(|node| node.peer_address == own.peer_address);
-    if is_standby && replaces_lost && voters.iter().any(had_address) { Err(Unready::Replacing) } else { Ok(is_standby) }
+    if is_standby && replaces_lost && voters.iter().any(had_address) {
+        Err(NotReadyReason::Replacing)
+    } else {
+        Ok(is_standby)
+    }
 }
 
 /// Returns whether autopilot is going to promote a standby. It keeps an odd number of voters, up to `voters_max`.
@@ -107,13 +111,13 @@ mod tests {
         let mut voting = members(&[&[1, 2, 4]]);
         assert_eq!(
             [4, 5, 6].map(|id| may_be_promoted(&voting, id, true)),
-            [Ok(false), Ok(true), Err(Unready::Unreached)]
+            [Ok(false), Ok(true), Err(NotReadyReason::Unreached)]
         );
-        assert_eq!(may_be_promoted(&members(&[&[1, 2, 3], &[1, 2, 4]]), 4, true), Err(Unready::Replacing));
+        assert_eq!(may_be_promoted(&members(&[&[1, 2, 3], &[1, 2, 4]]), 4, true), Err(NotReadyReason::Replacing));
 
         voting.nodes.get_mut(&4).unwrap().replaces = Some(3);
         voting.nodes.get_mut(&5).unwrap().peer_address = "n2:1".into();
-        assert_eq!([4, 5].map(|id| may_be_promoted(&voting, id, true)), [Err(Unready::Replacing); 2]);
+        assert_eq!([4, 5].map(|id| may_be_promoted(&voting, id, true)), [Err(NotReadyReason::Replacing); 2]);
     }
 
     #[test]
