@@ -9,10 +9,10 @@
 //! A machine can pause between a check and the action that it guards. No library can prevent that, so the protected
 //! resource must check the fencing token.
 
+mod hold;
 mod mailbox;
 pub(super) mod renewer;
 mod schedule;
-mod tenure;
 #[cfg(test)]
 mod tests;
 
@@ -25,8 +25,8 @@ use leaseward_state::{Command, FencingToken, LeaseName, SessionId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::tenure::Tenure;
-pub(super) use self::tenure::Timing;
+use self::hold::LeaseHold;
+pub(super) use self::hold::Timing;
 use crate::client::Client;
 use crate::client::keepalive::SessionStatus;
 use crate::client::lifecycle::LeaseRegistration;
@@ -46,7 +46,7 @@ pub struct Lease {
 
 struct Inner {
     client: Client,
-    tenure: Arc<Tenure>,
+    hold: Arc<LeaseHold>,
     registration: LeaseRegistration,
     released: std::sync::atomic::AtomicBool,
 }
@@ -54,8 +54,8 @@ struct Inner {
 impl std::fmt::Debug for Inner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Lease")
-            .field("lease", &self.tenure.lease)
-            .field("token", &self.tenure.token)
+            .field("lease", &self.hold.lease)
+            .field("token", &self.hold.token)
             .finish_non_exhaustive()
     }
 }
@@ -70,14 +70,14 @@ impl Lease {
         timing: Timing,
         chosen_budget: Option<Duration>,
     ) -> Self {
-        let tenure =
-            Tenure::new(client.shared.renewers.current(timing.stall_limit), lease, token, session, status, timing);
-        let ended = Arc::clone(&tenure);
+        let hold =
+            LeaseHold::new(client.shared.renewers.current(timing.stall_limit), lease, token, session, status, timing);
+        let ended = Arc::clone(&hold);
         let registration = client.register_lease(session, timing.ttl, chosen_budget, move || {
             ended.end(LostReason::ShutDown);
         });
-        renewer::add(&client, &tenure);
-        let inner = Arc::new(Inner { client, tenure, registration, released: false.into() });
+        renewer::add(&client, &hold);
+        let inner = Arc::new(Inner { client, hold, registration, released: false.into() });
         Self { inner, is_lent: false }
     }
 
@@ -88,42 +88,42 @@ impl Lease {
 
     /// Signals the loss to every handle and stops the renewals, without informing the cluster.
     pub(crate) fn resign(&self) -> LeaseLost {
-        self.inner.tenure.loss(self.inner.tenure.end(LostReason::Released))
+        self.inner.hold.loss(self.inner.hold.end(LostReason::Released))
     }
 
     pub(crate) fn stop_budget(&self) -> Duration {
-        self.inner.tenure.timing.stop_budget
+        self.inner.hold.timing.stop_budget
     }
 
     /// Returns the fencing token. Send it with every write, so that the protected resource can reject earlier holders.
     #[must_use]
     pub fn token(&self) -> FencingToken {
-        self.inner.tenure.token
+        self.inner.hold.token
     }
 
     /// Returns the name of the lease.
     #[must_use]
     pub fn name(&self) -> &LeaseName {
-        &self.inner.tenure.lease
+        &self.inner.hold.lease
     }
 
     /// Returns the ID of the session that holds the lease.
     #[must_use]
     pub fn session(&self) -> SessionId {
-        self.inner.tenure.session
+        self.inner.hold.session
     }
 
     /// Subscribes to the session's status, for example to pass the deadline to another process.
     #[must_use]
     pub fn session_status(&self) -> watch::Receiver<SessionStatus> {
-        self.inner.tenure.subscribe()
+        self.inner.hold.subscribe()
     }
 
     /// Returns how long the lease stays valid without another renewal, including the stop budget. Returns zero once the
     /// lease is lost.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.inner.tenure.check().unwrap_or_default()
+        self.inner.hold.check().unwrap_or_default()
     }
 
     /// Checks that the lease is still held. Reads the clock and sends no request, so it is cheap enough for a hot loop.
@@ -131,7 +131,7 @@ impl Lease {
     /// # Errors
     /// [`LeaseLost`], from the moment at which [`Lease::lost`] would complete.
     pub fn check(&self) -> Result<(), LeaseLost> {
-        self.inner.tenure.check().map(drop)
+        self.inner.hold.check().map(drop)
     }
 
     /// Returns a token that is cancelled when [`Lease::lost`] would fire, or when the runtime that acquired the lease
@@ -140,13 +140,13 @@ impl Lease {
     #[must_use]
     pub fn cancelled(&self) -> CancellationToken {
         self.check().ok();
-        self.inner.tenure.cancelled.child_token()
+        self.inner.hold.cancelled.child_token()
     }
 
     /// Waits until the lease is lost, or only its stop budget remains. The lease is not renewed after that. Cancel
     /// safe.
     pub async fn lost(&self) -> LeaseLost {
-        self.inner.tenure.until_lost().await
+        self.inner.hold.until_lost().await
     }
 
     /// Runs `work` while the lease is held, and drops it if the lease is lost. Does not release the lease afterwards.
@@ -177,11 +177,11 @@ impl Lease {
     /// Cancel safe: dropping the future drops the lease, which releases it in the background.
     pub async fn release(self) -> Result<()> {
         let inner = &self.inner;
-        inner.tenure.end(LostReason::Released);
+        inner.hold.end(LostReason::Released);
         if self.is_lent {
             return Ok(());
         }
-        inner.client.write(Command::EndSession { session: inner.tenure.session }).await?;
+        inner.client.write(Command::EndSession { session: inner.hold.session }).await?;
         inner.released.store(true, std::sync::atomic::Ordering::Relaxed);
         Ok(())
     }
@@ -189,13 +189,13 @@ impl Lease {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.tenure.end(LostReason::Released);
+        self.hold.end(LostReason::Released);
         if self.released.load(std::sync::atomic::Ordering::Relaxed) {
             return;
         }
-        let (client, session) = (self.client.clone(), self.tenure.session);
+        let (client, session) = (self.client.clone(), self.hold.session);
         let releasing = client.work_guard();
-        spawn_on(&self.tenure.renewer.host.handle, async move {
+        spawn_on(&self.hold.renewer.host.handle, async move {
             client.write(Command::EndSession { session }).await.ok();
             drop(releasing);
         });

@@ -17,9 +17,9 @@ use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
+use super::hold::LeaseHold;
 use super::mailbox::Mailbox;
 use super::schedule::Schedule;
-use super::tenure::Tenure;
 use crate::client::clock::Moment;
 use crate::client::keepalive::response_timeout;
 use crate::client::{Client, Shared, is_node_specific};
@@ -29,16 +29,16 @@ use crate::limits::CLOCK_STEP_CHECK;
 /// A client's renewers: one for each runtime and stall limit, so that a lease depends only on its own.
 #[derive(Default)]
 pub(in crate::client) struct Renewers {
-    mailboxes: Mutex<Vec<Weak<Mailbox<Tenure>>>>,
+    mailboxes: Mutex<Vec<Weak<Mailbox<LeaseHold>>>>,
     /// The client that they share on the renewal thread.
     own_client: Mutex<Weak<Shared>>,
 }
 
 impl Renewers {
-    pub(super) fn current(&self, stall_limit: Duration) -> Arc<Mailbox<Tenure>> {
+    pub(super) fn current(&self, stall_limit: Duration) -> Arc<Mailbox<LeaseHold>> {
         let mut mailboxes = self.mailboxes.lock().expect("the lock is not poisoned");
         let fits =
-            |renewer: &Arc<Mailbox<Tenure>>| renewer.is_of_current_runtime() && renewer.stall_limit == stall_limit;
+            |renewer: &Arc<Mailbox<LeaseHold>>| renewer.is_of_current_runtime() && renewer.stall_limit == stall_limit;
         if let Some(renewer) = mailboxes.iter().filter_map(Weak::upgrade).find(fits) {
             return renewer;
         }
@@ -58,23 +58,23 @@ impl Renewers {
 }
 
 /// Starts renewing a lease.
-pub(super) fn add(client: &Client, tenure: &Arc<Tenure>) {
-    let renewer = &tenure.renewer;
+pub(super) fn add(client: &Client, hold: &Arc<LeaseHold>) {
+    let renewer = &hold.renewer;
     let mut inbox = renewer.inbox();
-    inbox.changed.push(Arc::clone(tenure));
+    inbox.changed.push(Arc::clone(hold));
     let has_task = replace(&mut inbox.has_task, true);
     drop(inbox);
     let now = Moment::now();
     if !has_task {
         let task = Task { renewer: Arc::clone(renewer), schedule: Schedule::new(now), is_retired: false };
         task.spawn(client);
-    } else if tenure.renew_in(&now) <= CLOCK_STEP_CHECK {
+    } else if hold.renew_in(&now) <= CLOCK_STEP_CHECK {
         renewer.wake.notify_one();
     }
 }
 
 struct Task {
-    renewer: Arc<Mailbox<Tenure>>,
+    renewer: Arc<Mailbox<LeaseHold>>,
     schedule: Schedule,
     /// Whether the inbox belongs to the next task.
     is_retired: bool,
@@ -135,9 +135,9 @@ impl Task {
         let changed = take(&mut self.renewer.inbox().changed);
         let now = Moment::now();
         self.schedule.advance(now);
-        changed.into_iter().for_each(|tenure| self.schedule.update(tenure));
-        for tenure in finished.batch {
-            self.schedule.finish(tenure, finished.was_refused);
+        changed.into_iter().for_each(|hold| self.schedule.update(hold));
+        for hold in finished.batch {
+            self.schedule.finish(hold, finished.was_refused);
         }
         // Last, because the leases need the previous check until they have deferred a step.
         self.renewer.set_clock_checked(now);
@@ -155,8 +155,8 @@ impl Drop for Task {
     fn drop(&mut self) {
         if !self.is_retired {
             let inbox = take(&mut *self.renewer.inbox());
-            for tenure in inbox.changed.into_iter().chain(self.schedule.tenures()) {
-                tenure.end(LostReason::Expired);
+            for hold in inbox.changed.into_iter().chain(self.schedule.holds()) {
+                hold.end(LostReason::Expired);
             }
         }
     }
@@ -164,18 +164,18 @@ impl Drop for Task {
 
 #[derive(Default)]
 struct Outcome {
-    batch: Vec<Arc<Tenure>>,
+    batch: Vec<Arc<LeaseHold>>,
     was_refused: bool,
 }
 
-async fn renew(client: Client, holder: Client, batch: Vec<Arc<Tenure>>) -> Outcome {
+async fn renew(client: Client, holder: Client, batch: Vec<Arc<LeaseHold>>) -> Outcome {
     client.follow(&holder);
     let was_refused = request(&client, &batch).await.unwrap_or_else(|error| {
         debug!(sessions = batch.len(), %error, "session renewal failed");
         if let CallError::Refused { code, .. } = &error
             && !is_node_specific(code)
         {
-            batch.iter().for_each(|tenure| tenure.record_refusal(code));
+            batch.iter().for_each(|hold| hold.record_refusal(code));
         }
         false
     });
@@ -184,26 +184,26 @@ async fn renew(client: Client, holder: Client, batch: Vec<Arc<Tenure>>) -> Outco
 }
 
 /// Sends one request and records its results. Returns whether the node refused it.
-async fn request(client: &Client, batch: &[Arc<Tenure>]) -> Result<bool, CallError> {
+async fn request(client: &Client, batch: &[Arc<LeaseHold>]) -> Result<bool, CallError> {
     // First, so that a lease that is lost during the handshake is not renewed.
     let connection = client.connection().await?;
-    let (held, renewals): (Vec<&Arc<Tenure>>, Vec<_>) =
-        batch.iter().filter_map(|tenure| Some((tenure, tenure.renewal()?))).unzip();
-    let Some(period) = held.iter().map(|tenure| tenure.period()).min() else { return Ok(false) };
+    let (held, renewals): (Vec<&Arc<LeaseHold>>, Vec<_>) =
+        batch.iter().filter_map(|hold| Some((hold, hold.renewal()?))).unzip();
+    let Some(period) = held.iter().map(|hold| hold.period()).min() else { return Ok(false) };
     // Rule R1: the clock is read before the request is sent.
     let sent = Moment::now();
     let (response, turn) =
         client.request_on(&connection, &RpcRequest::Renew(renewals), response_timeout(client, period)).await?;
     match response {
         RpcResponse::Renewed(Some(results)) if results.len() == held.len() => {
-            held.into_iter().zip(results).for_each(|(tenure, renewed)| tenure.record(sent, renewed));
+            held.into_iter().zip(results).for_each(|(hold, renewed)| hold.record(sent, renewed));
             Ok(false)
         }
         response => {
             debug!(sessions = held.len(), ?response, "session renewal failed");
             let was_refused = match &response {
                 RpcResponse::Failed { code, .. } if !is_node_specific(code) => {
-                    held.into_iter().for_each(|tenure| tenure.record_refusal(code));
+                    held.into_iter().for_each(|hold| hold.record_refusal(code));
                     true
                 }
                 _ => false,

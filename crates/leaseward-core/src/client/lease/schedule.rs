@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::tenure::Tenure;
+use super::hold::LeaseHold;
 use crate::client::clock::Moment;
 use crate::client::keepalive::retry_pause;
 use crate::limits::{CLOCK_STEP_CHECK, CLOCK_STEP_MIN, RENEWAL_BATCH_MAX};
@@ -29,14 +29,14 @@ enum Lane {
 }
 
 impl Lane {
-    fn for_tenure(tenure: &Tenure) -> Self {
-        let lane = if tenure.was_renewed() { Self::Shared } else { Self::New };
-        lane(tenure.timing.ttl.as_millis().ilog2())
+    fn for_hold(hold: &LeaseHold) -> Self {
+        let lane = if hold.was_renewed() { Self::Shared } else { Self::New };
+        lane(hold.timing.ttl.as_millis().ilog2())
     }
 }
 
 struct Entry {
-    tenure: Arc<Tenure>,
+    hold: Arc<LeaseHold>,
     check_at: Duration,
     /// `None` while a renewal is in flight.
     renewal: Option<(Lane, Duration)>,
@@ -73,8 +73,8 @@ impl Schedule {
         self.entries.is_empty()
     }
 
-    pub(super) fn tenures(&self) -> Vec<Arc<Tenure>> {
-        self.entries.values().map(|entry| Arc::clone(&entry.tenure)).collect()
+    pub(super) fn holds(&self) -> Vec<Arc<LeaseHold>> {
+        self.entries.values().map(|entry| Arc::clone(&entry.hold)).collect()
     }
 
     /// Advances the time, and ends the leases that have expired.
@@ -84,53 +84,53 @@ impl Schedule {
         self.wall_gain += before.wall_gain(&now);
         if self.wall_gain > CLOCK_STEP_MIN / 2 {
             self.wall_gain = Duration::ZERO;
-            for tenure in self.tenures() {
-                tenure.defer_step(&before);
-                self.update(tenure);
+            for hold in self.holds() {
+                hold.defer_step(&before);
+                self.update(hold);
             }
         }
         if self.publish_at <= self.time {
             self.publish_at = self.time + CLOCK_STEP_CHECK;
-            self.subscribed.iter().for_each(|id| self.entries[id].tenure.defer_step(&now));
+            self.subscribed.iter().for_each(|id| self.entries[id].hold.defer_step(&now));
         }
         while let Some(&(at, id)) = self.checks.first()
             && at <= self.time
         {
-            let tenure = Arc::clone(&self.entries[&id].tenure);
-            self.update(tenure);
+            let hold = Arc::clone(&self.entries[&id].hold);
+            self.update(hold);
         }
     }
 
     /// Adds a lease, recomputes its deadlines, or removes it if it is lost.
-    pub(super) fn update(&mut self, tenure: Arc<Tenure>) {
-        let lane = match self.remove(tenure.id) {
+    pub(super) fn update(&mut self, hold: Arc<LeaseHold>) {
+        let lane = match self.remove(hold.id) {
             Some(entry) => entry.renewal.map(|(lane, _)| lane),
-            None => Some(Lane::for_tenure(&tenure)),
+            None => Some(Lane::for_hold(&hold)),
         };
-        self.insert(tenure, lane, Duration::ZERO);
+        self.insert(hold, lane, Duration::ZERO);
     }
 
     /// Schedules the next renewal of a lease whose request has ended.
-    pub(super) fn finish(&mut self, tenure: Arc<Tenure>, was_refused: bool) {
-        self.remove(tenure.id);
-        let lane = if was_refused { Lane::Alone } else { Lane::for_tenure(&tenure) };
-        let pause = retry_pause(tenure.period());
-        self.insert(tenure, Some(lane), pause);
+    pub(super) fn finish(&mut self, hold: Arc<LeaseHold>, was_refused: bool) {
+        self.remove(hold.id);
+        let lane = if was_refused { Lane::Alone } else { Lane::for_hold(&hold) };
+        let pause = retry_pause(hold.period());
+        self.insert(hold, Some(lane), pause);
     }
 
-    fn insert(&mut self, tenure: Arc<Tenure>, lane: Option<Lane>, pause: Duration) {
-        let Some(check_in) = tenure.check_in(&self.now) else { return };
-        let (id, check_at) = (tenure.id, self.time + check_in);
+    fn insert(&mut self, hold: Arc<LeaseHold>, lane: Option<Lane>, pause: Duration) {
+        let Some(check_in) = hold.check_in(&self.now) else { return };
+        let (id, check_at) = (hold.id, self.time + check_in);
         self.checks.insert((check_at, id));
-        let renewal = lane.map(|lane| (lane, self.time + tenure.renew_in(&self.now).max(pause)));
+        let renewal = lane.map(|lane| (lane, self.time + hold.renew_in(&self.now).max(pause)));
         if let Some((lane, at)) = renewal {
             self.lanes.entry(lane).or_default().insert((at, id));
         }
-        if tenure.is_subscribed() {
-            tenure.defer_step(&self.now);
+        if hold.is_subscribed() {
+            hold.defer_step(&self.now);
             self.subscribed.insert(id);
         }
-        self.entries.insert(id, Entry { tenure, check_at, renewal });
+        self.entries.insert(id, Entry { hold, check_at, renewal });
     }
 
     fn remove(&mut self, id: u64) -> Option<Entry> {
@@ -144,12 +144,12 @@ impl Schedule {
     }
 
     /// Takes a lease whose renewal is due, with those that follow it in its lane.
-    pub(super) fn next_batch(&mut self) -> Option<Vec<Arc<Tenure>>> {
+    pub(super) fn next_batch(&mut self) -> Option<Vec<Arc<LeaseHold>>> {
         let time = self.time;
         let (lane, queue) = self.lanes.iter_mut().find(|(_, queue)| queue.first().is_some_and(|due| due.0 <= time))?;
         let size = if *lane == Lane::Alone { 1 } else { RENEWAL_BATCH_MAX };
         // More than half a period, so that any two batches merge if they fit in one.
-        let horizon = time + self.entries[&queue.first()?.1].tenure.period() * 3 / 4;
+        let horizon = time + self.entries[&queue.first()?.1].hold.period() * 3 / 4;
         let mut batch = Vec::new();
         while let Some(&(at, id)) = queue.first()
             && at <= horizon
@@ -158,7 +158,7 @@ impl Schedule {
             queue.pop_first();
             let entry = self.entries.get_mut(&id).expect("a queued lease has an entry");
             entry.renewal = None;
-            batch.push(Arc::clone(&entry.tenure));
+            batch.push(Arc::clone(&entry.hold));
         }
         Some(batch)
     }

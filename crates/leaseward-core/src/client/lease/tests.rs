@@ -125,7 +125,7 @@ async fn held_leases_add_no_tasks_and_fill_their_batches() {
 
     let now = Moment::now();
     let mut schedule = Schedule::new(now);
-    leases.iter().for_each(|lease| schedule.update(Arc::clone(&lease.inner.tenure)));
+    leases.iter().for_each(|lease| schedule.update(Arc::clone(&lease.inner.hold)));
     assert!(schedule.next_batch().is_none());
     schedule.advance(now.after(HOUR / 4, Duration::ZERO));
     let sizes: Vec<_> = std::iter::from_fn(|| schedule.next_batch()).map(|batch| batch.len()).collect();
@@ -138,7 +138,7 @@ async fn clock_step_triggers_a_renewal_and_counts_if_none_succeeds() {
     let lease = acquire(&cluster, HOUR).await;
     let (cancelled, now) = (lease.cancelled(), Moment::now());
     let mut schedule = Schedule::new(now);
-    schedule.update(Arc::clone(&lease.inner.tenure));
+    schedule.update(Arc::clone(&lease.inner.hold));
     schedule.advance(now.after(60 * SECOND, Duration::ZERO));
     schedule.advance(now.after(61 * SECOND, HOUR));
     assert!(schedule.next_batch().is_some() && !cancelled.is_cancelled());
@@ -150,10 +150,10 @@ async fn clock_step_triggers_a_renewal_and_counts_if_none_succeeds() {
 async fn first_renewal_does_not_share_a_request_with_older_leases() {
     let (_node, cluster) = start().await;
     let leases = [acquire(&cluster, HOUR).await, acquire(&cluster, HOUR).await];
-    leases[0].inner.tenure.record(Moment::now(), Renewed::Alive { leases: None, orders: Revision(0) });
+    leases[0].inner.hold.record(Moment::now(), Renewed::Alive { leases: None, orders: Revision(0) });
     let now = Moment::now();
     let mut schedule = Schedule::new(now);
-    leases.iter().for_each(|lease| schedule.update(Arc::clone(&lease.inner.tenure)));
+    leases.iter().for_each(|lease| schedule.update(Arc::clone(&lease.inner.hold)));
     schedule.advance(now.after(HOUR / 4, Duration::ZERO));
     assert_eq!(std::iter::from_fn(|| schedule.next_batch()).count(), 2);
 }

@@ -27,7 +27,7 @@ pub(in crate::client) struct Timing {
     pub(in crate::client) stall_limit: Duration,
 }
 
-pub(super) struct Tenure {
+pub(super) struct LeaseHold {
     /// Unique within the renewer. A session ID can repeat in a restored cluster.
     pub(super) id: u64,
     pub(super) lease: LeaseName,
@@ -48,7 +48,7 @@ struct State {
     publish: Option<watch::Sender<SessionStatus>>,
 }
 
-impl Tenure {
+impl LeaseHold {
     pub(super) fn new(
         renewer: Arc<Mailbox<Self>>,
         lease: LeaseName,
