@@ -30,7 +30,7 @@ const FAILED_FOR: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// One hook. Many servers may share it, and it is checked once for all.
-struct Uses {
+struct HookUsers {
     hook: Hook,
     servers: Vec<ServerName>,
     /// The machines that this node may have to fence, with their addresses.
@@ -68,11 +68,11 @@ pub(super) async fn run(replica: &Replica, dir: &Path, problems: &watch::Sender<
 }
 
 /// Returns the hooks that this node may have to run. It runs none against its own host.
-fn uses(state: &State, is_own_host: impl Fn(&str, &str) -> bool) -> Vec<Uses> {
+fn uses(state: &State, is_own_host: impl Fn(&str, &str) -> bool) -> Vec<HookUsers> {
     let mut hooks = BTreeMap::new();
     for (name, server) in state.servers() {
         let Some(hook) = server.spec.hooks.get(&HookStep::Fence) else { continue };
-        let new = || Uses { hook: hook.clone(), servers: Vec::new(), machines: BTreeMap::new() };
+        let new = || HookUsers { hook: hook.clone(), servers: Vec::new(), machines: BTreeMap::new() };
         let uses = hooks.entry(&hook.command).or_insert_with(new);
         uses.servers.push(name.clone());
 
@@ -85,7 +85,7 @@ fn uses(state: &State, is_own_host: impl Fn(&str, &str) -> bool) -> Vec<Uses> {
 }
 
 /// Returns the first fault of a hook.
-async fn check(uses: &Uses, dir: &Path, results: &mut Results) -> Result<(), String> {
+async fn check(uses: &HookUsers, dir: &Path, results: &mut Results) -> Result<(), String> {
     let hook = uses.hook.clone();
     let inspect = spawn_blocking(move || (program::check("hook", hook.argv()), fence_check(&hook)));
     let (finding, check) = inspect.await.map_err(|error| error.to_string())?;

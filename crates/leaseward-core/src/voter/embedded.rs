@@ -87,14 +87,14 @@ struct Shared {
 
 /// A node of this process that may still hold its directory and its port.
 #[derive(Clone)]
-struct Registered {
+struct RegisteredNode {
     shared: Arc<Shared>,
     handle: Weak<EmbeddedNode>,
     closing: CancellationToken,
 }
 
-fn registry() -> MutexGuard<'static, Vec<Registered>> {
-    static NODES: Mutex<Vec<Registered>> = Mutex::new(Vec::new());
+fn registry() -> MutexGuard<'static, Vec<RegisteredNode>> {
+    static NODES: Mutex<Vec<RegisteredNode>> = Mutex::new(Vec::new());
     let mut nodes = NODES.lock().expect("the lock is not poisoned");
     nodes.retain(|node| !node.shared.stopped.is_cancelled());
     nodes
@@ -103,7 +103,7 @@ fn registry() -> MutexGuard<'static, Vec<Registered>> {
 /// Waits for the nodes of this process that use the directory or the address, and are about to stop.
 pub(crate) async fn wait_for_predecessors(data: &Path, address: SocketAddr) {
     let nodes = registry().clone();
-    for Registered { shared, handle, closing } in nodes {
+    for RegisteredNode { shared, handle, closing } in nodes {
         if shared.data == data || shared.address == address {
             timeout(HANDLES_DROP_TIMEOUT, shared.stopped.cancelled()).await.ok();
             if handle.strong_count() == 0 || closing.is_cancelled() {
@@ -133,7 +133,7 @@ impl EmbeddedNode {
         // The observer is made before `keep`, so it does not keep the node running.
         let observer = client.another();
         client.keep(Some(Arc::new(shared.abandoned.clone().drop_guard())));
-        registry().push(Registered {
+        registry().push(RegisteredNode {
             shared: Arc::clone(&shared),
             handle: Arc::downgrade(&node),
             closing: client.closing(),

@@ -134,7 +134,7 @@ impl BackupDir {
     }
 
     /// Begins a backup, in place of any that was interrupted.
-    pub(super) fn begin(&self) -> io::Result<Partial> {
+    pub(super) fn begin(&self) -> io::Result<PartialBackup> {
         if self.creates_dir && !self.dir.exists() {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
             self.dir.parent().map_or(Ok(()), sync_names)?;
@@ -148,7 +148,7 @@ impl BackupDir {
         let tenth = disk.f_blocks.saturating_mul(disk.f_frsize) / 10;
         let (max_bytes, reserve) =
             (self.max_bytes.unwrap_or(tenth), tenth.min(RESERVE_BYTES).max(2 * self.free_bytes_min));
-        Ok(Partial { backup_dir: self.clone(), path, file, older, max_bytes, reserve, written: 0, synced: 0 })
+        Ok(PartialBackup { backup_dir: self.clone(), path, file, older, max_bytes, reserve, written: 0, synced: 0 })
     }
 }
 
@@ -171,8 +171,8 @@ fn remove(path: &std::path::Path) -> io::Result<()> {
     }
 }
 
-/// A backup that is being written. End it with [`Partial::finish`] or [`Partial::discard`].
-pub(super) struct Partial {
+/// A backup that is being written. End it with [`PartialBackup::finish`] or [`PartialBackup::discard`].
+pub(super) struct PartialBackup {
     backup_dir: BackupDir,
     path: PathBuf,
     file: File,
@@ -184,7 +184,7 @@ pub(super) struct Partial {
     synced: u64,
 }
 
-impl Partial {
+impl PartialBackup {
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.written += bytes.len() as u64;
         if self.written > self.max_bytes {

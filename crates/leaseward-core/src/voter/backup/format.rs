@@ -148,7 +148,7 @@ impl<W: Write> Writer<W> {
 pub fn append_ca(mut file: &File, sealed: &[u8]) -> io::Result<()> {
     // The new hash must not vouch for bytes that were already damaged.
     file.rewind()?;
-    let mut old = Hashed { from: file, hasher: Hasher::new(), held: Vec::new() };
+    let mut old = HashingReader { from: file, hasher: Hasher::new(), held: Vec::new() };
     let length = io::copy(&mut old, &mut io::sink())?;
 
     // A second zstd frame takes the place of the hash.
@@ -177,13 +177,13 @@ impl<W: Write> Write for Hashing<W> {
 }
 
 /// Withholds the last bytes of the input, which are the hash of the rest, and verifies them at the end.
-struct Hashed<R> {
+struct HashingReader<R> {
     from: R,
     hasher: Hasher,
     held: Vec<u8>,
 }
 
-impl<R: Read> Read for Hashed<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if into.is_empty() {
             return Ok(0);
@@ -239,7 +239,7 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Reads the header.
     pub(super) fn open(from: impl Read + 'a) -> Result<(Self, Head), BackupError> {
-        let hashed = Hashed { from, hasher: Hasher::new(), held: Vec::new() };
+        let hashed = HashingReader { from, hasher: Hasher::new(), held: Vec::new() };
         let decoder = zstd::stream::read::Decoder::new(hashed)?;
         let mut reader = Self { from: Box::new(decoder), records: 0, blobs: 0, record_bytes: 0, sealed_ca: None };
         let (head, payload) = reader.envelope()?;

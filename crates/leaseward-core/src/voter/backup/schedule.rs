@@ -23,7 +23,7 @@ use leaseward_state::{Revision, State, UnixMillis};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error};
 
-use super::backup_dir::{BackupDir, Partial, is_ahead};
+use super::backup_dir::{BackupDir, PartialBackup, is_ahead};
 use super::create::Backup;
 use crate::content::QuorumContent;
 
@@ -238,7 +238,11 @@ async fn save(backup_dir: &BackupDir, mut backup: Backup, sealed_ca: Option<Vec<
 }
 
 /// Appends a chunk, or finishes the backup after the last one. Returns the backup while it needs more.
-fn advance(mut partial: Partial, chunk: Option<io::Result<Vec<u8>>>, ca: Option<&[u8]>) -> io::Result<Option<Partial>> {
+fn advance(
+    mut partial: PartialBackup,
+    chunk: Option<io::Result<Vec<u8>>>,
+    ca: Option<&[u8]>,
+) -> io::Result<Option<PartialBackup>> {
     let needs_more = match chunk {
         Some(chunk) => chunk.and_then(|chunk| partial.append(&chunk)).map(|()| true),
         None => partial.finish(ca).map(|()| false),
