@@ -3,7 +3,7 @@
 //! Invariant: [`server`] and [`command`] fail only after confirming that no process of the run is alive. Cancelling
 //! them leaves a shim with an armed deadline, which can be found later.
 
-pub(crate) mod spares;
+pub(crate) mod shim_pool;
 
 use std::ffi::OsString;
 use std::io::IoSlice;
@@ -22,7 +22,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use self::spares::Spares;
+use self::shim_pool::ShimPool;
 use crate::files::{
     Files, LiveRecord, {self},
 };
@@ -183,11 +183,11 @@ impl From<LaunchFailure> for String {
 ///
 /// # Errors
 /// Why the server did not start. None of its processes is alive then.
-pub(crate) async fn server(spares: &Spares, order: &Order, log: std::fs::File) -> Result<Running, String> {
+pub(crate) async fn server(shim_pool: &ShimPool, order: &Order, log: std::fs::File) -> Result<Running, String> {
     let log = log.into();
-    match spares.take()?.send_order(order, PassedFd::Log, &log).await {
+    match shim_pool.take()?.send_order(order, PassedFd::Log, &log).await {
         // A spare shim may have died after it was last checked, so retry once with a new one.
-        Err(LaunchFailure::Gone(_)) => Ok(spares.fresh()?.send_order(order, PassedFd::Log, &log).await?),
+        Err(LaunchFailure::Gone(_)) => Ok(shim_pool.fresh()?.send_order(order, PassedFd::Log, &log).await?),
         done => Ok(done?),
     }
 }

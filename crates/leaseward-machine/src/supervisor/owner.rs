@@ -49,7 +49,7 @@ use crate::limits::{FORMER_SERVER_RETENTION_MIN, NOTICES_WAITING_MAX, STOP_MARGI
 use crate::os::clock::BootInstant;
 use crate::resources::{ServerResources, StepFailure};
 use crate::shim::launch::Program;
-use crate::shim::launch::spares::Spares;
+use crate::shim::launch::shim_pool::ShimPool;
 use crate::shim::protocol::Request;
 use crate::supervisor::state_file::{NodeManagerState, StateFile};
 use crate::unit::downtime::Downtime;
@@ -137,7 +137,7 @@ pub(super) struct Owner {
     held: watch::Sender<Option<BTreeSet<ServerName>>>,
     pub(super) inherited: watch::Sender<Inherited>,
     pub(super) addresses: Addresses,
-    pub(super) spares: Arc<Spares>,
+    pub(super) shim_pool: Arc<ShimPool>,
     feeder: Option<FeederLink>,
     pub(super) runs: u64,
     /// How long before its deadline a shim asks its server to stop.
@@ -167,7 +167,7 @@ impl Owner {
         let addresses = Addresses::new(config.run_dir.join(ADDRESSES), config.interfaces.clone());
         let program = Program { exe: config.shim_exe.clone(), arguments: config.shim_arguments.clone(), unfenced };
         Self {
-            spares: Arc::new(Spares::new(program)),
+            shim_pool: Arc::new(ShimPool::new(program)),
             tokens: Tokens::new(config.run_dir.clone()),
             held: watch::Sender::default(),
             inherited: watch::Sender::default(),
@@ -194,8 +194,8 @@ impl Owner {
     pub(super) async fn run(mut self, mut command_rx: mpsc::Receiver<Command>) {
         let (mut searches, mut searching) = (ticks(SURVIVOR_SEARCH_INTERVAL), TaskSet::new());
         let (mut scans, mut scanning) = (ticks(FORMER_SERVER_RETENTION_MIN), TaskSet::new());
-        let spares = Arc::clone(&self.spares);
-        self.tasks.spawn(async move { spares.refill_soon().await });
+        let shim_pool = Arc::clone(&self.shim_pool);
+        self.tasks.spawn(async move { shim_pool.refill_soon().await });
         loop {
             self.write_state_files();
             self.publish_held_mounts();
@@ -384,14 +384,14 @@ impl Owner {
 
         entry.until = watch::channel(entry.deadline).0;
         let until = entry.until.subscribe();
-        let spares = Arc::clone(&self.spares);
+        let shim_pool = Arc::clone(&self.shim_pool);
         let order = order(&self.config, &self.boot_id, server, entry);
         let log = self.config.log_dir.join(format!("{server}.shim"));
         let (run, hook_lock) = (entry.run, entry.hook_lock.clone());
         let inherited =
             entry.unit.as_ref().and_then(|unit| self.inherited.borrow().get(unit).copied()).unwrap_or_default();
         let resources =
-            ServerResources::new(order.clone(), hook_lock, self.addresses.clone(), self.spares.program.clone());
+            ServerResources::new(order.clone(), hook_lock, self.addresses.clone(), self.shim_pool.program.clone());
         self.publish_holdings();
         let armed = self.feeder.as_ref().map(FeederLink::armed);
         self.send_later(server, run, async move {
@@ -403,7 +403,7 @@ impl Owner {
                     ..StepFailure::launch(why)
                 }));
             }
-            Notice::Launched(launch_in(&spares, order, &log, resources, &until, inherited).await)
+            Notice::Launched(launch_in(&shim_pool, order, &log, resources, &until, inherited).await)
         });
     }
 

@@ -20,7 +20,7 @@ use super::{Cell, Fault, Trial, WORD, victim};
 use crate::limits::{ATTACK_LEASE, ATTACK_STEP_TIMEOUT};
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::family;
-use crate::shim::launch::spares::Spares;
+use crate::shim::launch::shim_pool::ShimPool;
 use crate::shim::launch::{self, Program, Running};
 use crate::shim::protocol::{Order, Reply, Request, Work};
 use crate::unit::cgroup::Cgroup;
@@ -204,9 +204,9 @@ impl TestUnit {
                 unit_run: Some(self.run.clone().into()),
             },
         };
-        let spares = Spares::new(Program { exe: exe.to_owned(), arguments: vec!["shim".into()], unfenced: false });
+        let shim_pool = ShimPool::new(Program { exe: exe.to_owned(), arguments: vec!["shim".into()], unfenced: false });
         let log = fs::File::create(self.dir.join("shim")).map_err(broken("create a log"))?;
-        launch::server(&spares, &order, log).await.map_err(Fault::Broken)
+        launch::server(&shim_pool, &order, log).await.map_err(Fault::Broken)
     }
 
     /// Returns whether every part of the victim has written its first timestamp.

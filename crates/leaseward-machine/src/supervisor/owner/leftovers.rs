@@ -87,7 +87,7 @@ pub(super) fn gather_records(run_dir: &Path) -> io::Result<()> {
 impl Owner {
     /// Stops a server's resource from an earlier boot. After a failure, it warns and retries in the background.
     pub(super) async fn stop_leftover(&mut self, files: &Files, server: &str) {
-        let (addresses, shim) = (self.addresses.clone(), self.spares.program.clone());
+        let (addresses, shim) = (self.addresses.clone(), self.shim_pool.program.clone());
         let leftover = Leftover { files: files.clone(), boot_id: self.boot_id.clone(), addresses, shim };
         let Err(why) = leftover.stop(Cleanup::AfterReboot).await else { return };
         error!(server, why = public_reason(&why), "an OCF resource may have survived the reboot; retrying its stop");

@@ -30,7 +30,7 @@ use crate::resources::obstacle::Obstacle;
 use crate::resources::{
     DeadlineWatch, Record, ServerResources, StepFailure, {self},
 };
-use crate::shim::launch::spares::Spares;
+use crate::shim::launch::shim_pool::ShimPool;
 use crate::shim::launch::{
     Running, {self},
 };
@@ -45,7 +45,7 @@ impl Owner {
     pub(super) fn resources_of(&self, server: &ServerName) -> Option<ServerResources> {
         let entry = self.entries.get(server)?;
         let order = order(&self.config, &self.boot_id, server, entry);
-        ServerResources::new(order, entry.hook_lock.clone(), self.addresses.clone(), self.spares.program.clone())
+        ServerResources::new(order, entry.hook_lock.clone(), self.addresses.clone(), self.shim_pool.program.clone())
     }
 
     /// Tears down the resources of a server that is proven dead, then reports its exit.
@@ -313,7 +313,7 @@ pub(super) fn is_permanent_here(outcome: HookOutcome) -> bool {
 
 /// Sets up a server's resources, and starts its shim.
 pub(super) async fn launch_in(
-    spares: &Arc<Spares>,
+    shim_pool: &Arc<ShimPool>,
     mut order: Order,
     shim_log: &Path,
     resources: Option<ServerResources>,
@@ -321,7 +321,7 @@ pub(super) async fn launch_in(
     inherited: InheritedTimeouts,
 ) -> Result<Running, StepFailure> {
     if let Work::Server { spec, .. } = &order.work
-        && spares.program.unfenced
+        && shim_pool.program.unfenced
         && spec.requires_fence > FenceLevel::F0
     {
         let (required, code) = (spec.requires_fence, Code::NamespacesForbidden.as_str());
@@ -347,7 +347,7 @@ pub(super) async fn launch_in(
     if order.deadline == BootInstant(0) {
         return Err(StepFailure::launch("the start was cancelled"));
     }
-    let pool = Arc::clone(spares);
+    let pool = Arc::clone(shim_pool);
     spawn(async move { pool.refill_soon().await });
-    launch::server(spares, &order, log).await.map_err(StepFailure::launch)
+    launch::server(shim_pool, &order, log).await.map_err(StepFailure::launch)
 }

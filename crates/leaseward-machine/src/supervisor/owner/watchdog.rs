@@ -39,7 +39,7 @@ impl Owner {
             timeout: Duration::from_secs(timeout.as_secs().max(1)),
             real_time: self.config.real_time,
         });
-        let (run_dir, shim) = (self.config.run_dir.clone(), self.spares.program.clone());
+        let (run_dir, shim) = (self.config.run_dir.clone(), self.shim_pool.program.clone());
         self.feeder = Some(FeederLink::open(run_dir, shim, setting, self.holdings(), reply));
     }
 

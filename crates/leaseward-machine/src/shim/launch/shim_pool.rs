@@ -10,12 +10,12 @@ use crate::limits::{SPARE_SHIMS, SPARES_PAUSE};
 
 /// A machine's idle shims.
 #[derive(Debug)]
-pub(crate) struct Spares {
+pub(crate) struct ShimPool {
     pub(crate) program: Program,
     waiting: Mutex<Vec<IdleShim>>,
 }
 
-impl Spares {
+impl ShimPool {
     /// Creates an empty pool.
     pub(crate) fn new(program: Program) -> Self {
         Self { program, waiting: Mutex::default() }
