@@ -16,7 +16,6 @@ use hyper::{HeaderMap, Uri};
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::tls::tokens::{Bearer, spell};
-use leaseward_raft::{note_refusal, note_token_use};
 use leaseward_state::access::Credential;
 use leaseward_state::audit::Principal;
 use leaseward_state::kv::{KeyAccess, KvCommand};
@@ -112,10 +111,10 @@ impl Caller {
         if state.access().is_on() {
             let token = self.token.as_ref().map_err(Status::clone)?;
             if let Err(error) = token.verify(state.access(), UnixMillis(wall_millis())) {
-                note_refusal(&node.replica, "etcd", Some(token.name.as_str()), Some(&self.peer.origin), error.why);
+                node.replica.note_refusal("etcd", Some(token.name.as_str()), Some(&self.peer.origin), error.why);
                 return Err(Status::BAD_TOKEN);
             }
-            note_token_use(&node.replica, state.access(), &token.name);
+            node.replica.note_token_use(state.access(), &token.name);
             let access = state.key_access(&token.name);
             return if access.any() { Ok(Some(access)) } else { Err(Status::DENIED) };
         }
@@ -165,7 +164,7 @@ pub(crate) async fn authenticate(
     let is_valid = |text: &String| Bearer::parse(text).is_some_and(|it| it.name == name && verify(&it, &state).is_ok());
     let token = [password.to_owned(), spell(&name, password)].into_iter().find(is_valid).ok_or_else(|| {
         let why = "the password is wrong, or its token is revoked or expired";
-        note_refusal(&node.replica, "etcd", Some(name.as_str()), Some(&peer.origin), why);
+        node.replica.note_refusal("etcd", Some(name.as_str()), Some(&peer.origin), why);
         Status::BAD_PASSWORD
     })?;
     Ok(AuthenticateResponse { header: node.current_header(), token })

@@ -21,10 +21,10 @@ use axum::http::{Extensions, HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use leaseward_raft::net::origin::Origin;
+use leaseward_raft::network_allowance;
 use leaseward_raft::tls::tokens::{
     Bearer, {self},
 };
-use leaseward_raft::{network_allowance, note_refusal, note_token_use};
 use leaseward_state::access::{AccessToken, Credential, Permission, Role, SignInSecret};
 use leaseward_state::config::Digest;
 use leaseward_state::{Code, SetName, State as ClusterState, TokenName, UnixMillis};
@@ -136,11 +136,10 @@ async fn serve(api: &Api, state: &ClusterState, token: Option<&Caller>, request:
 fn note_token(api: &Api, state: &ClusterState, request: &Request, refusal: Option<&Fault>) {
     let name = request.headers().get(header::AUTHORIZATION).map(|value| parse_bearer(value).map(|it| it.name));
     match (name, refusal) {
-        (Some(Some(name)), None) => note_token_use(&api.replica, state.access(), &name),
+        (Some(Some(name)), None) => api.replica.note_token_use(state.access(), &name),
         (Some(name), Some(Fault::Problem(problem))) => {
             let source = Source::from_extensions(request.extensions());
-            note_refusal(
-                &api.replica,
+            api.replica.note_refusal(
                 "api",
                 name.as_ref().map(TokenName::as_str),
                 source.origin().map(Arc::as_ref),

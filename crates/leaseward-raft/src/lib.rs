@@ -39,7 +39,6 @@ pub use types::{NodeId, NodeInfo, VotingEligibility};
 pub use consensus::benchmark::apply_encoded;
 pub use database::exemption::inherit_exemption;
 pub use hosting::Hosting;
-pub use replica::health::credentials::{note_refusal, note_token_use};
 pub use replica::health::marker::{former_peers, save_former_peers, successor_in};
 pub use replica::membership::founding::{Listed, check_no_cluster, probe_listed};
 pub use replica::membership::readiness::NotReadyReason;

@@ -78,14 +78,16 @@ impl CredentialLog {
     }
 }
 
-/// Records that a node has accepted a token.
-pub fn note_token_use(replica: &Replica, access: &Access, name: &TokenName) {
-    replica.parts.health.credentials.note_use(access, name);
-}
+impl Replica {
+    /// Records that this node has accepted a token.
+    pub fn note_token_use(&self, access: &Access, name: &TokenName) {
+        self.parts.health.credentials.note_use(access, name);
+    }
 
-/// Logs that a node has refused a credential that claims `name`, at a limited rate.
-pub fn note_refusal(replica: &Replica, port: &str, name: Option<&str>, origin: Option<&Origin>, why: impl Display) {
-    replica.parts.health.credentials.note_refusal(port, name, origin, why);
+    /// Logs that this node has refused a credential that claims `name`, at a limited rate.
+    pub fn note_refusal(&self, port: &str, name: Option<&str>, origin: Option<&Origin>, why: impl Display) {
+        self.parts.health.credentials.note_refusal(port, name, origin, why);
+    }
 }
 
 #[cfg(test)]
