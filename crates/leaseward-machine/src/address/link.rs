@@ -38,13 +38,13 @@ impl Link {
 
 /// An address that an interface has.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Assigned {
+struct AssignedAddress {
     ip: IpAddr,
     prefix: u8,
     interface: String,
 }
 
-impl Assigned {
+impl AssignedAddress {
     /// Returns whether this is a /32 or /128, as every floating address is. Such an address implies no subnet.
     fn is_host_prefix(&self) -> bool {
         self.prefix == host_prefix_len(self.ip)
@@ -55,7 +55,7 @@ impl Assigned {
 #[derive(Debug, Default)]
 pub(super) struct Links {
     links: BTreeMap<String, Link>,
-    assigned: Vec<Assigned>,
+    assigned: Vec<AssignedAddress>,
 }
 
 impl Links {
@@ -79,7 +79,7 @@ impl Links {
                     .insert(interface.clone(), Link { name: interface, index, link_addr: *link_addr, mac, fault });
             } else if let Some(ip) = entry.address.as_ref().and_then(ip_of) {
                 let prefix = entry.netmask.as_ref().and_then(ip_of).map_or(128, prefix_len);
-                read.assigned.push(Assigned { ip, prefix, interface });
+                read.assigned.push(AssignedAddress { ip, prefix, interface });
             }
         }
         Ok(read)
@@ -130,7 +130,7 @@ impl Links {
         self.links_where(|assigned| assigned.ip == ip && assigned.is_host_prefix())
     }
 
-    fn links_where(&self, predicate: impl Fn(&Assigned) -> bool) -> Vec<&Link> {
+    fn links_where(&self, predicate: impl Fn(&AssignedAddress) -> bool) -> Vec<&Link> {
         let names = self.assigned.iter().filter(|assigned| predicate(assigned)).map(|assigned| &assigned.interface);
         names.filter_map(|name| self.links.get(name)).collect()
     }
@@ -185,7 +185,7 @@ impl Subnet {
         Route { network: self.network, prefix: self.prefix, interface: self.interface.clone(), lost: false }
     }
 
-    fn from_assigned(assigned: &Assigned) -> Self {
+    fn from_assigned(assigned: &AssignedAddress) -> Self {
         Self { network: assigned.ip, prefix: assigned.prefix, interface: assigned.interface.clone() }
     }
 
@@ -235,7 +235,7 @@ mod tests {
         for (interface, address) in addresses {
             let Subnet { network: ip, prefix, interface } = Subnet::parse(address, interface).unwrap();
             machine.links.insert(interface.clone(), Link { name: interface.clone(), ..lo.clone() });
-            machine.assigned.push(Assigned { ip, prefix, interface });
+            machine.assigned.push(AssignedAddress { ip, prefix, interface });
         }
         machine
     }

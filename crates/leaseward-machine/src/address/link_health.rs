@@ -41,7 +41,7 @@ impl Observation {
 }
 
 #[derive(Default)]
-struct Tracked {
+struct TrackedLink {
     observation: Observation,
     /// When it last failed or recovered.
     since: Duration,
@@ -49,7 +49,7 @@ struct Tracked {
     reported: Option<LinkFault>,
 }
 
-impl Tracked {
+impl TrackedLink {
     fn update(&mut self, mut observation: Observation, now: Duration) {
         if observation.fault.is_some() != self.observation.fault.is_some() {
             self.since = now;
@@ -78,7 +78,7 @@ impl Tracked {
 /// The recent history of this machine's interfaces.
 #[derive(Default)]
 pub(super) struct LinkHealth {
-    links: BTreeMap<String, Tracked>,
+    links: BTreeMap<String, TrackedLink>,
     started: bool,
 }
 
@@ -94,7 +94,8 @@ impl LinkHealth {
                 || !observation.subnets.is_empty()
                 || (!self.started && observation.fault != Some(LinkFault::Down))
             {
-                self.links.insert(name, Tracked { reported: observation.fault, observation, since: now, failures: 0 });
+                self.links
+                    .insert(name, TrackedLink { reported: observation.fault, observation, since: now, failures: 0 });
             }
         }
         self.started = true;

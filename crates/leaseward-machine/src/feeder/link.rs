@@ -29,7 +29,7 @@ use crate::os::stall;
 use crate::shim::launch::Program;
 
 /// The longest timeout that the watchdog will have, or `None` if it does not earn fence level F4.
-type Promise = Option<Duration>;
+type PromisedTimeout = Option<Duration>;
 
 /// Keeps the feeder informed of the machine's instances.
 pub(crate) struct FeederLink {
@@ -48,7 +48,7 @@ impl FeederLink {
         shim: Program,
         setting: Option<Setting>,
         holdings: Holdings,
-        promised: oneshot::Sender<Result<Promise, String>>,
+        promised: oneshot::Sender<Result<PromisedTimeout, String>>,
     ) -> Self {
         let ((holdings, holdings_rx), (verdict_tx, verdict)) =
             (watch::channel((1, holdings)), watch::channel((0, Ok(()))));
@@ -105,17 +105,17 @@ impl Connection {
         mut self,
         mut holdings: watch::Receiver<(u64, Holdings)>,
         verdict: watch::Sender<(u64, Result<(), String>)>,
-        promised: oneshot::Sender<Result<Promise, String>>,
+        promised: oneshot::Sender<Result<PromisedTimeout, String>>,
     ) {
-        let (mut promised, mut promise, mut overdue) = (Some(promised), None, None);
+        let (mut promised, mut promised_timeout, mut overdue) = (Some(promised), None, None);
         loop {
             let (revision, current) = holdings.borrow_and_update().clone();
             let reply = self.request(current).await;
             if let Some(promised) = promised.take() {
-                let outcome = self.promise(&reply);
+                let outcome = self.promised_timeout(&reply);
                 let _ = promised.send(outcome.clone());
                 let Ok(outcome) = outcome else { return };
-                promise = outcome;
+                promised_timeout = outcome;
             }
             if reply.is_err() && self.setting.is_none() {
                 return;
@@ -129,7 +129,7 @@ impl Connection {
                     None => info!("no server is past its lease; the watchdog is fed again"),
                 }
             }
-            let _ = verdict.send((revision, reply.and_then(|reply| may_start(reply, promise))));
+            let _ = verdict.send((revision, reply.and_then(|reply| may_start(reply, promised_timeout))));
 
             // A request without a change finds a feeder that has died.
             if let Ok(Err(_)) = timeout(FEEDER_POLL, holdings.changed()).await {
@@ -138,7 +138,7 @@ impl Connection {
         }
     }
 
-    fn promise(&self, reply: &Result<Reply, String>) -> Result<Promise, String> {
+    fn promised_timeout(&self, reply: &Result<Reply, String>) -> Result<PromisedTimeout, String> {
         let Some(setting) = &self.setting else { return Ok(None) };
         let Device { path, timeout, weakness } = reply.as_ref().map_err(String::clone)?.device.clone()?;
         if let Some(why) = weakness {
@@ -201,12 +201,12 @@ impl Connection {
 }
 
 /// Returns why no instance may start under this state of the feeder.
-fn may_start(reply: Reply, promise: Promise) -> Result<(), String> {
+fn may_start(reply: Reply, promised_timeout: PromisedTimeout) -> Result<(), String> {
     let Device { path, timeout, weakness } = reply.device?;
     if !reply.is_armed {
         return Err(format!("server {} is not released after its lease", reply.overdue.unwrap_or_default()));
     }
-    match (promise, weakness) {
+    match (promised_timeout, weakness) {
         (Some(_), Some(weakness)) => Err(format!("{}: {weakness}", path.display())),
         (Some(promised), None) if timeout > promised => {
             Err(format!("{} needs machine.watchdog_timeout = \"{timeout:?}\"", path.display()))
@@ -225,11 +225,11 @@ mod tests {
             let (timeout, weakness) = (Duration::from_secs(seconds), weakness.map(str::to_owned));
             Reply { device: Ok(Device { path: "/dev/x".into(), timeout, weakness }), is_armed, overdue: None }
         };
-        let promise = Some(Duration::from_secs(10));
-        assert_eq!(may_start(reply(10, None, true), promise), Ok(()));
+        let promised_timeout = Some(Duration::from_secs(10));
+        assert_eq!(may_start(reply(10, None, true), promised_timeout), Ok(()));
         assert_eq!(may_start(reply(60, Some("weak"), true), None), Ok(()));
         for broken in [reply(11, None, true), reply(10, Some("weak"), true), reply(10, None, false)] {
-            may_start(broken, promise).unwrap_err();
+            may_start(broken, promised_timeout).unwrap_err();
         }
     }
 }

@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 use leaseward_state::server::{Exit, ServerSpec};
 use nix::unistd::Pid;
 
-use self::wait::Down;
+use self::wait::DownUnit;
 use super::exec::lease_variables;
 use super::reaper::{Event, Killed, Reaper};
 use crate::os::clock::BootInstant;
@@ -42,7 +42,7 @@ enum End {
     /// The shim has asked for the stop.
     Stop,
     /// The unit has stopped.
-    Down(Down),
+    Down(DownUnit),
     /// The unit has failed to start, or cannot be followed.
     Failed {
         why: String,
@@ -87,7 +87,7 @@ pub(super) fn supervise<'b>(reaper: &mut Reaper<'b>, run: &'b UnitRun) -> Result
     let (why, is_permanent, exit) = match end {
         End::Killed => return Err(Killed),
         End::Stop => return unit.stop(),
-        End::Down(Down { properties, .. }) => match properties.get("Result") {
+        End::Down(DownUnit { properties, .. }) => match properties.get("Result") {
             "success" => (
                 format!("{} has stopped: it exited, or was stopped outside Leaseward", run.unit),
                 false,
@@ -259,7 +259,7 @@ impl Unit<'_, '_> {
         loop {
             had_job |= properties.has_job();
             if properties.is_down() {
-                return Err(End::Down(Down { properties, had_job }));
+                return Err(End::Down(DownUnit { properties, had_job }));
             }
             // systemd may not have noticed the exit of the main process yet.
             let has_waited = started_at + IDLE_POLL < BootInstant::now();

@@ -21,13 +21,13 @@ use crate::unit::systemd::{self, Properties};
 const PACKAGE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// A unit that is down.
-pub(super) struct Down {
+pub(super) struct DownUnit {
     pub(super) properties: Properties,
     /// Whether systemd was seen to have a job for it.
     pub(super) had_job: bool,
 }
 
-impl Down {
+impl DownUnit {
     /// Returns whether the unit was asked to stop. Some daemons, such as the JVM, report SIGTERM as a failure.
     fn is_requested(&self) -> bool {
         self.had_job
@@ -38,7 +38,7 @@ impl Down {
 
 impl Unit<'_, '_> {
     /// Returns once the unit runs again, or fails if there is no reason to wait for that.
-    pub(super) fn wait_for_start(&mut self, mut down: Down) -> Result<(), End> {
+    pub(super) fn wait_for_start(&mut self, mut down: DownUnit) -> Result<(), End> {
         let (lease, is_requested) = (self.run.lease(), down.is_requested());
         let mut package_until = BootInstant::now() + PACKAGE_TIMEOUT;
         let mut reason = || {
