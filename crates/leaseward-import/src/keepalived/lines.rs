@@ -40,7 +40,7 @@ pub(super) fn read(
     let definitions =
         BTreeMap::from([("_INSTANCE".to_owned(), name), ("_PWD".to_owned(), "/etc/keepalived".to_owned())]);
     let mut reader =
-        Reader { machine, machines, includes, directives, definitions, lines: Vec::new(), used: Used::default() };
+        Reader { machine, machines, includes, directives, definitions, lines: Vec::new(), used: LimitUsage::default() };
     reader.file(&machine.source, 0)?;
     Ok(reader.lines)
 }
@@ -53,12 +53,12 @@ struct Reader<'a> {
     /// A value of several lines has newlines.
     definitions: BTreeMap<String, String>,
     lines: Vec<Line>,
-    used: Used,
+    used: LimitUsage,
 }
 
 /// What counts against the limits.
 #[derive(Default)]
-struct Used {
+struct LimitUsage {
     bytes: usize,
     lines: usize,
     includes: usize,
