@@ -68,7 +68,7 @@ impl InputSource for NoInputs {
 type Values = Result<Arc<TemplateInputs>, String>;
 
 /// What one version's templates read.
-struct Followed {
+struct VersionInputs {
     reads: InputReads,
     /// The values to render with.
     current: Values,
@@ -78,7 +78,7 @@ struct Followed {
     _task: TaskSet<()>,
 }
 
-impl Followed {
+impl VersionInputs {
     fn has_changed(&self) -> bool {
         *self.latest.borrow() != self.current
     }
@@ -88,7 +88,7 @@ impl Followed {
 pub(crate) struct Inputs {
     set: SetName,
     pub(crate) source: Arc<dyn InputSource>,
-    versions: Mutex<BTreeMap<(u64, Digest), Followed>>,
+    versions: Mutex<BTreeMap<(u64, Digest), VersionInputs>>,
     changes: Arc<Notify>,
     renderer: Mutex<Option<(RendererHandle, PipeWriter)>>,
 }
@@ -102,7 +102,7 @@ impl Inputs {
         Self { set, source, versions: Mutex::default(), changes: Arc::default(), renderer: Mutex::default() }
     }
 
-    fn versions(&self) -> MutexGuard<'_, BTreeMap<(u64, Digest), Followed>> {
+    fn versions(&self) -> MutexGuard<'_, BTreeMap<(u64, Digest), VersionInputs>> {
         self.versions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -147,7 +147,7 @@ impl Inputs {
 
     /// Waits until [`Inputs::advance`] would return a version. Cancel safe.
     pub(crate) async fn changed(&self) {
-        while !self.versions().values().any(Followed::has_changed) {
+        while !self.versions().values().any(VersionInputs::has_changed) {
             self.changes.notified().await;
         }
     }
@@ -262,7 +262,7 @@ impl Inputs {
                 }
             }
         });
-        self.versions().insert(id(version), Followed { reads, current, is_expired: false, latest, _task: task });
+        self.versions().insert(id(version), VersionInputs { reads, current, is_expired: false, latest, _task: task });
     }
 }
 

@@ -56,7 +56,7 @@ use crate::member::template::{Facts, Filler};
 use maintenance::is_directory;
 use rejection::RejectionState;
 pub(super) use reload_marker::ReloadMarker;
-use rerender::Following;
+use rerender::RerenderState;
 use unignored::IgnoreRecord;
 
 pub(crate) struct SetTask {
@@ -109,7 +109,7 @@ pub(crate) struct TaskState {
     /// Whether an operator's request was superseded before it was done, and so carries over to the next attempt.
     is_request_pending: bool,
     refused: Option<FailedReload>,
-    following: Following,
+    following: RerenderState,
     /// The version that reads the cluster and fails to render or pass its check, and since when.
     failing: Option<(WantedVersion, Instant)>,
     last: Option<Report>,

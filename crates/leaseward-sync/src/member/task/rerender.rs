@@ -28,7 +28,7 @@ use crate::member::{WantedSet, WantedVersion};
 
 /// The state of a live version whose templates read the cluster.
 #[derive(Default)]
-pub(super) struct Following {
+pub(super) struct RerenderState {
     /// That version, as published.
     pub(super) version: Option<WantedVersion>,
     /// Its rendered chunks, with which drift is repaired while it cannot be rendered.
@@ -46,7 +46,7 @@ impl SetTask {
     pub(super) fn advance_inputs(&mut self, want: Option<&WantedSet>) {
         let want = want.filter(|want| want.spec.templates);
         if want.is_none_or(|want| want.live.is_none()) {
-            self.state.following = Following::default();
+            self.state.following = RerenderState::default();
         }
         let wanted = want.into_iter().flat_map(|want| [want.live, want.staged]);
         let retained: Vec<_> = wanted.chain([self.state.following.version]).flatten().collect();
@@ -84,7 +84,7 @@ impl SetTask {
         let version = self.inputs.follows(goal).then_some(goal);
         let following = &mut self.state.following;
         if following.version != version {
-            *following = Following { version, ..Following::default() };
+            *following = RerenderState { version, ..RerenderState::default() };
         }
         if version.is_some() {
             (following.generated, following.unloadable) = (Arc::clone(&prepared.generated), None);

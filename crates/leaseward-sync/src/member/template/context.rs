@@ -44,7 +44,7 @@ impl Scope {
         names.insert("machine".into(), Value::from(self.facts.machine.as_str()));
         names.insert("labels".into(), Value::from_serialize(&self.facts.labels));
         for (name, table) in TABLES {
-            let tracked = Tracked { name, table, inputs: Arc::clone(&self.inputs), recorder: recorder.clone() };
+            let tracked = TrackedMap { name, table, inputs: Arc::clone(&self.inputs), recorder: recorder.clone() };
             names.insert(name.into(), Value::from_object(tracked));
         }
         Value::from(names)
@@ -102,20 +102,20 @@ enum Table {
 }
 
 /// A map that records its use.
-pub(super) struct Tracked {
+pub(super) struct TrackedMap {
     name: &'static str,
     table: Table,
     inputs: Arc<TemplateInputs>,
     recorder: Recorder,
 }
 
-impl std::fmt::Debug for Tracked {
+impl std::fmt::Debug for TrackedMap {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name)
     }
 }
 
-impl Tracked {
+impl TrackedMap {
     fn keys_under(&self, prefix: &str, record: &mut Record) -> Vec<(&str, &str)> {
         record.reads.prefixes.insert(prefix.to_owned());
         self.inputs.keys_under(prefix).unwrap_or_else(|reason| {
@@ -125,7 +125,7 @@ impl Tracked {
     }
 }
 
-impl Object for Tracked {
+impl Object for TrackedMap {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
         let name = key.as_str()?;
         let inputs = &self.inputs;
