@@ -41,7 +41,7 @@ pub use lease::{
     RenewedOne, Revoke, Session, SessionList, SessionOwner, Waiter,
 };
 pub use leasing::{DatabaseProblem, Leasing, NodeStats, StatusReport};
-pub use machine::{ConfirmDead, Cordon, CordonShown, DrainMachine, LabelMachine, LabelReport, Machine, MachineList};
+pub use machine::{ActiveCordon, ConfirmDead, Cordon, DrainMachine, LabelMachine, LabelReport, Machine, MachineList};
 pub use operation::{Operation, OperationList, OperationPhase, OperationStep, OperationWait};
 pub use policy::{BeginPause, KeyPolicy, LeasePolicy, Pause, Policy};
 pub use policy_file::PolicyFile;
@@ -59,7 +59,7 @@ pub use crate::config::model::rollout::{PinView, Resync, RolloutView, SteerRollo
 pub use crate::config::model::{
     AdoptFiles, BlobName, ChangeFiles, ConfigDiff, ConfigSet, ConfigSetList, ConfigVersion, ConfigVersionList,
     FileChange, FileDiff, FileDiffKind, FileEntry, FileKind, ManifestListing, MemberSync, MemberSyncList, MissingBlobs,
-    ProgramSync, Publish, PublishSize, Rollback, RunningStep, SyncPhase, TakenBack, entries,
+    ProgramSync, Publish, PublishSize, Rollback, RolledBackVersion, RunningStep, SyncPhase, entries,
 };
 pub use crate::config::routes::directory::MemberDirectory;
 pub use crate::config::routes::member_files::MemberFiles;
@@ -71,7 +71,8 @@ pub use crate::kv::model::{
 pub use crate::notify::model::{Receiver, ReceiverList, ReceiverTest};
 pub use crate::notify::spec::{NotificationFormat, ReceiverFile};
 pub use crate::server::model::{
-    ExecCommand, ExecResult, Heir, Server, ServerFailure, ServerHealth, ServerList, ServerOutput, ServerPhase, Wanted,
+    ExecCommand, ExecResult, FailoverTarget, Server, ServerFailure, ServerHealth, ServerList, ServerOutput,
+    ServerPhase, Wanted,
 };
 pub use crate::server::spec::resources::{AnnounceFile, HookFile, LimitsFile, MountFile, VipFile};
 pub use crate::server::spec::{CheckFile, CheckKind, ManagerFile, RestartFile, ServerFile};

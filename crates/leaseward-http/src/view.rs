@@ -94,7 +94,7 @@ pub(crate) fn machine(state: &State, name: &MachineName, machine: &Machine) -> m
         session: machine.session.map(Into::into),
         since: machine.since.into(),
         cordoned: machine.cordoned.as_ref().map(|cordon| cordon.why.clone()),
-        cordon: machine.cordoned.as_ref().map(|cordon| model::CordonShown {
+        cordon: machine.cordoned.as_ref().map(|cordon| model::ActiveCordon {
             reason: cordon.why.clone(),
             drains: cordon.drains,
             quarantine: cordon.quarantine,

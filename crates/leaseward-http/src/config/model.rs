@@ -43,7 +43,7 @@ pub struct ConfigSet {
     pub pins: Vec<PinView>,
     /// The most recent versions that were rolled back during rollout, in ascending order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub taken_back: Vec<TakenBack>,
+    pub taken_back: Vec<RolledBackVersion>,
     /// The revision at which the object was created.
     pub created: Wide,
     /// The revision at which the object was last modified.
@@ -52,7 +52,8 @@ pub struct ConfigSet {
 
 /// A version that was rolled back during its rollout. The next version restores the previous content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct TakenBack {
+#[schema(as = TakenBack)]
+pub struct RolledBackVersion {
     /// The version.
     pub version: u64,
     /// The reason for the rollback.

@@ -52,7 +52,7 @@ pub(crate) fn set(state: &State, name: &SetName, set: &ConfigSet) -> model::Conf
         taken_back: set
             .bad
             .iter()
-            .map(|(version, reason)| model::TakenBack { version: *version, why: reason.clone() })
+            .map(|(version, reason)| model::RolledBackVersion { version: *version, why: reason.clone() })
             .collect(),
         versions_kept: set.versions.len() as u64,
         in_sync,

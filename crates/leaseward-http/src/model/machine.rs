@@ -22,7 +22,7 @@ pub struct Machine {
     /// The reason, if the machine is cordoned.
     pub cordoned: Option<String>,
     /// Details of the cordon, if any.
-    pub cordon: Option<CordonShown>,
+    pub cordon: Option<ActiveCordon>,
     /// Time at which the agent had missed two renewals, if it is unreachable. The session stays open until it expires.
     #[serde(default)]
     pub suspected: Option<Time>,
@@ -66,7 +66,8 @@ pub struct MachineList {
 
 /// An active cordon, which keeps new servers off a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct CordonShown {
+#[schema(as = CordonShown)]
+pub struct ActiveCordon {
     /// The reason for the cordon.
     pub reason: String,
     /// Whether the machine is also being drained.

@@ -109,7 +109,7 @@ pub struct Server {
     /// Number of in-place restarts since the assignment.
     pub restarts: u32,
     /// The failover target that is being prepared while the server's machine is unreachable.
-    pub heir: Option<Heir>,
+    pub heir: Option<FailoverTarget>,
     /// The results of the standby check on the connected, idle candidates. Omitted if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) standbys: Vec<StandbyResult>,
@@ -142,7 +142,8 @@ pub struct Server {
 
 /// A failover target: a machine that prepares to take over a server whose own machine is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Heir {
+#[schema(as = Heir)]
+pub struct FailoverTarget {
     /// The machine.
     pub machine: String,
     /// `preparing`, `ready` or `lacking`.

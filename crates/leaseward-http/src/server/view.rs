@@ -145,9 +145,9 @@ pub(crate) fn readiness(readiness: &Readiness) -> (&'static str, Option<String>)
     }
 }
 
-fn failover_target(heir: &FailoverTarget) -> model::Heir {
+fn failover_target(heir: &FailoverTarget) -> model::FailoverTarget {
     let (readiness_name, lacking) = readiness(&heir.readiness);
-    model::Heir { machine: heir.machine.to_string(), readiness: readiness_name.to_owned(), lacking }
+    model::FailoverTarget { machine: heir.machine.to_string(), readiness: readiness_name.to_owned(), lacking }
 }
 
 fn failure(failure: &leaseward_state::server::Failure) -> model::ServerFailure {
