@@ -21,7 +21,6 @@ const HIDDEN: &[&str] = &[
     "\"leaseward=options",
     "\"leaseward=labels",
     "links//any",
-    "Code::split(",
     "LEASEWARD_SUCCESS_CODES=",
     "LEASEWARD_CHECK_CONTEXT=",
     "\"unknown:\"",

@@ -4,7 +4,7 @@ use std::fmt;
 
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::tls::TlsError;
-use leaseward_state::code::{CodedError, is_temporary_rejection};
+use leaseward_state::code::is_temporary_rejection;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{BadName, Code, FencingToken, LeaseName, Refusal};
 
@@ -126,10 +126,7 @@ impl From<NotCommitted> for Error {
         match error {
             NotCommitted::NoLeader => Self::Unavailable("no leader".into()),
             NotCommitted::Unknown => Self::Unknown,
-            NotCommitted::Overloaded(_) => {
-                let CodedError { code, why, .. } = CodedError::from(&error);
-                Self::Failed { code, why }
-            }
+            NotCommitted::Overloaded(_) => Self::Failed { code: error.code().into(), why: error.reason() },
         }
     }
 }
@@ -186,7 +183,7 @@ mod tests {
         for (code, is_retryable) in
             [(Code::PermissionDenied, false), (Code::LimitReached, false), (Code::DiskFull, true)]
         {
-            let error = Error::from(NotCommitted::from(CodedError::new(code, "why")));
+            let error = Error::from(NotCommitted::from(leaseward_state::Failure::coded(code, "why")));
             assert_eq!((error.code(), error.is_retryable()), (code.as_str(), is_retryable));
             assert_eq!(error.to_string(), format!("{code}: why"));
         }

@@ -5,7 +5,6 @@ use std::fmt::Display;
 
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, StatusCode};
-use leaseward_state::code::CodedError;
 use leaseward_state::kv::KvError;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Code, Refusal};
@@ -159,8 +158,8 @@ impl From<KvError> for Status {
 
 impl From<NotCommitted> for Status {
     fn from(error: NotCommitted) -> Self {
-        let CodedError { code, why, .. } = CodedError::from(&error);
-        match Code::parse(&code) {
+        let (code, why) = (error.code(), error.reason());
+        match Code::parse(code) {
             Some(Code::Unavailable) => Self::NO_LEADER,
             Some(Code::OutcomeUnknown) => Self::TIMED_OUT,
             Some(Code::Overloaded) => Self::BUSY,

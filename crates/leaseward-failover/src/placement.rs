@@ -22,8 +22,8 @@ use leaseward_state::machine::MachineProfile;
 use leaseward_state::network::Severity;
 use leaseward_state::rules::SafetyRule;
 use leaseward_state::server::{
-    Cause, Failure, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec, ServerStatus,
-    Wanted, failure_of, held_on, mount_pin,
+    Cause, FailedAttempt, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec,
+    ServerStatus, Wanted, failure_of, held_on, mount_pin,
 };
 use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
 
@@ -487,7 +487,7 @@ pub(crate) fn failures_on(state: &State, server: &Server, machine: &MachineName)
 }
 
 /// Returns the failure of a server's latest instance, unless its machine was lost.
-pub(crate) fn last_failure(server: &Server) -> Option<&Failure> {
+pub(crate) fn last_failure(server: &Server) -> Option<&FailedAttempt> {
     server.failures.last().filter(|last| Some(last.token) == server.last_token && !last.machine_lost)
 }
 

@@ -20,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::server::{
-    Cause, Expired, Failure, FenceProof, Placement, Server, ServerKind, failure_budget, grace_runs, server_grace_ms,
+    Cause, Expired, FailedAttempt, FenceProof, Placement, Server, ServerKind, failure_budget, grace_runs,
+    server_grace_ms,
 };
 use leaseward_state::unit::unit_of;
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
@@ -254,12 +255,13 @@ fn poison(state: &State, (name, server): Member<'_>) -> Option<String> {
     let recent = server.failures.iter().rev().take_while(|failure| failure.at.0 >= window);
 
     // Two losses of one server have nearly equal timestamps only while the state's time is frozen after a fast clock.
-    let is_repeated = |failure: &Failure| {
-        let is_near = |other: &&Failure| other.token != failure.token && are_simultaneous(other.at, failure.at);
+    let is_repeated = |failure: &FailedAttempt| {
+        let is_near = |other: &&FailedAttempt| other.token != failure.token && are_simultaneous(other.at, failure.at);
         server.failures.iter().filter(is_near).any(|other| other.machine_lost)
     };
-    let is_attributable =
-        |failure: &&Failure| !failure.machine_lost || is_repeated(failure) || !was_lost_with_most(state, failure.at);
+    let is_attributable = |failure: &&FailedAttempt| {
+        !failure.machine_lost || is_repeated(failure) || !was_lost_with_most(state, failure.at)
+    };
     let attributable = recent.filter(is_attributable);
 
     // A failure that the machine survived ends the series. Repeated losses of one machine count once.

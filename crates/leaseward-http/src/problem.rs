@@ -5,7 +5,6 @@
 
 mod catalog;
 
-use leaseward_state::code::CodedError;
 use leaseward_state::kv::KvError;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Refusal, ServerName, SetName, State};
@@ -96,12 +95,12 @@ pub fn of_refusal(refusal: &Refusal, state: &State) -> Problem {
 /// Returns the problem for a proposal that is not known to be committed.
 #[must_use]
 pub fn of_not_committed(error: &NotCommitted) -> Problem {
-    let CodedError { code, why, .. } = CodedError::from(error);
+    let (code, why) = (error.code(), error.reason());
     // The only limit that rejects a proposal before it is appended is its size.
     if code == leaseward_state::Code::LimitReached {
         of(leaseward_state::Code::BodyTooLarge, why)
     } else {
-        with_code(&code, why)
+        with_code(code, why)
     }
 }
 
@@ -134,7 +133,7 @@ mod tests {
         assert_eq!(overloaded("LW0105: a command has at most 1 bytes").status, 413);
         assert_eq!(of_not_committed(&NotCommitted::Unknown).status, 504);
         for code in [leaseward_state::Code::PermissionDenied, leaseward_state::Code::LimitReached] {
-            assert!(!of_not_committed(&CodedError::new(code, "why").into()).retryable, "{code}");
+            assert!(!of_not_committed(&leaseward_state::Failure::coded(code, "why").into()).retryable, "{code}");
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-pub use crate::legacy::error_text::{join_hook_output, split_hook_output};
+pub use crate::legacy::error_text::{CodedError, join_hook_output, split_hook_output};
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
@@ -306,23 +306,6 @@ impl Code {
     }
 }
 
-/// An error as a code and a reason, for passing between crates.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CodedError {
-    /// The stable code. It is text, because it may come from a newer release.
-    pub code: String,
-    /// The cause, and the fix where it is known. It does not repeat the code.
-    pub why: String,
-}
-
-impl CodedError {
-    /// Creates an error.
-    pub fn new(code: impl Into<String>, reason: impl fmt::Display) -> Self {
-        Self { code: code.into(), why: reason.to_string() }
-    }
-}
-
 /// Returns whether a node that rejected a request with this code may accept the same request later.
 #[must_use]
 pub fn is_temporary_rejection(code: &str) -> bool {
@@ -358,22 +341,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_distinct_and_survive_a_message() {
+    fn codes_are_distinct_and_parse() {
         assert!(Code::ALL.is_sorted_by(|a, b| a.as_str() < b.as_str()));
-        for code in Code::ALL {
-            let message = code.message("disk: full");
-            let (text, reason) = Code::split(&message).expect("it has a code");
-            assert_eq!((Code::parse(text), reason), (Some(*code), "disk: full"));
-        }
-    }
-
-    #[test]
-    fn unknown_code_is_passed_on_and_other_prefixes_are_not_codes() {
-        let newer = format!("LW{}", 9999);
-        assert_eq!(Code::split(&format!("{newer}: why")), Some((newer.as_str(), "why")));
-        assert_eq!(Code::parse(&newer), None);
-        for plain in ["queue full", "LWM2M: down", "LW12: short", "path: LW0404: nested"] {
-            assert_eq!(Code::split(plain), None, "{plain}");
-        }
+        assert!(Code::ALL.iter().all(|code| Code::parse(code.as_str()) == Some(*code)));
+        assert_eq!(Code::parse(&format!("LW{}", 9999)), None);
     }
 }

@@ -6,3 +6,6 @@
 //! Invariants:
 //! - `lower(lift(x)) == x` for every `x` that a release can store or send. Voters compare digests of these bytes.
 //! - The list of encodings is closed. A new setting is a field of a document (`doc.rs`).
+
+mod failure;
+mod stored_arguments;

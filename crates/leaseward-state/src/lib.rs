@@ -27,6 +27,7 @@ pub mod extended;
 pub mod extension;
 #[cfg(test)]
 mod extension_tests;
+mod failure;
 pub mod feature;
 pub mod format;
 pub mod invariants;
@@ -69,6 +70,7 @@ pub mod value;
 pub use code::Code;
 pub use command::{Command, Entry, Reply, Request};
 pub use event::Event;
+pub use failure::Failure;
 pub use name::{BadName, LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName, TokenName};
 pub use refusal::Refusal;
 pub use state::{Applied, State};

@@ -2,8 +2,9 @@
 
 use std::future::Future;
 
-use crate::code::{CodedError, is_temporary_rejection};
+use crate::code::{Code, is_temporary_rejection};
 use crate::command::{Reply, Request};
+use crate::failure::Failure;
 use crate::token::{Revision, Term};
 
 /// A committed and applied entry.
@@ -27,17 +28,42 @@ pub enum NotCommitted {
     /// The node rejected the proposal, for example because its queue or disk is full, the command is too large, or
     /// permission is denied. The entry was not appended.
     #[error("not accepted: {0}")]
-    Overloaded(String),
+    Overloaded(Failure),
+}
+
+impl From<Failure> for NotCommitted {
+    fn from(failure: Failure) -> Self {
+        Self::Overloaded(failure)
+    }
 }
 
 impl NotCommitted {
+    /// Returns the stable code. A rejection that has none counts as overload.
+    #[must_use]
+    pub fn code(&self) -> &str {
+        match self {
+            Self::NoLeader => Code::Unavailable.as_str(),
+            Self::Unknown => Code::OutcomeUnknown.as_str(),
+            Self::Overloaded(failure) => failure.code().unwrap_or(Code::Overloaded.as_str()),
+        }
+    }
+
+    /// Returns the message that goes with [`Self::code`].
+    #[must_use]
+    pub fn reason(&self) -> String {
+        match self {
+            Self::NoLeader | Self::Unknown => self.to_string(),
+            Self::Overloaded(failure) => failure.without_code().to_string(),
+        }
+    }
+
     /// Returns whether the same request, with the same key, may succeed later: after an outage, a timeout, overload or
     /// a full disk. Any other rejection, such as for permission or size, is not retryable.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NoLeader | Self::Unknown => true,
-            Self::Overloaded(_) => is_temporary_rejection(&CodedError::from(self).code),
+            Self::Overloaded(_) => is_temporary_rejection(self.code()),
         }
     }
 }
@@ -56,4 +82,26 @@ pub trait Propose: Clone + Send + Sync + 'static {
 
     /// Returns the term in which this node leads and has applied its first entry, if it does.
     fn leading(&self) -> Option<Term>;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejection_keeps_its_code_and_its_reason() {
+        let newer = format!("LW{}", 9999);
+        for code in Code::ALL.iter().map(|code| code.as_str()).chain([newer.as_str()]) {
+            let rejected = NotCommitted::from(Failure::coded(code, "LW0503: nested"));
+            assert_eq!((rejected.code(), rejected.reason().as_str()), (code, "LW0503: nested"));
+            assert_eq!(rejected.is_retryable(), code == Code::Overloaded || code == Code::DiskFull, "{code}");
+        }
+    }
+
+    #[test]
+    fn outage_and_rejection_without_a_code_are_retryable() {
+        let full = NotCommitted::Overloaded("queue: full".into());
+        assert_eq!((full.code(), full.reason().as_str()), (Code::Overloaded.as_str(), "queue: full"));
+        assert!([full, NotCommitted::NoLeader, NotCommitted::Unknown].iter().all(NotCommitted::is_retryable));
+    }
 }

@@ -188,7 +188,7 @@ pub struct Server {
     /// The lifecycle state.
     pub placement: Placement,
     /// Newest last, at most [`crate::limits::FAILURES_KEPT_MAX`].
-    pub failures: Vec<Failure>,
+    pub failures: Vec<FailedAttempt>,
     /// Recent clients of its floating addresses. The next owner of the addresses wakes them.
     pub clients: Vec<Connection>,
     /// The machine that prepares to take over if the current machine stays unreachable.
@@ -471,7 +471,7 @@ impl fmt::Display for Exit {
 
 /// One failure of a server, counted once per token and restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct FailedAttempt {
     /// The token it ran under.
     pub token: FencingToken,
     /// Which restart under that token, from 0.

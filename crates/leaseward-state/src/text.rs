@@ -6,7 +6,8 @@ pub(crate) mod shell;
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
 
-pub use redact::{HIDDEN, program_name, public_reason, without_credentials, without_stored_arguments};
+pub use crate::legacy::error_text::{public_reason, without_stored_arguments};
+pub use redact::{HIDDEN, program_name, without_credentials};
 pub use shell::{shell_quoted, shell_word};
 
 /// Returns whether a character can end a line, control a terminal or reorder the text around it, or is illegal in YAML.

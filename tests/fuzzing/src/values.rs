@@ -4,8 +4,8 @@ use std::fmt::{Debug, Display};
 use std::path::{Component, Path};
 use std::str::FromStr;
 
+use leaseward_state::Failure;
 use leaseward_state::access::Role;
-use leaseward_state::code::CodedError;
 use leaseward_state::config::Digest;
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::server::{CheckContext, Hook, SignalName};
@@ -32,13 +32,13 @@ const SEEDS: &[&str] = &[
 
 pub(crate) fn run(bytes: &[u8]) -> bool {
     let text = &*String::from_utf8_lossy(bytes);
-    let error = CodedError::lift(text, Code::Overloaded);
-    assert_eq!(CodedError::lift(&error.lower(), Code::Unavailable), error);
+    let error = Failure::from(text);
+    assert_eq!(error.to_string(), text);
     names(text)
         | quantities(text)
         | addresses(text)
         | hooks(text)
-        | (error.why != text)
+        | (error.code().is_some())
         | value::log_level(text).is_ok()
 }
 
@@ -103,7 +103,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         action.stored().join("\n"),
         CheckContext::Host.prefix(&argv).join("\n"),
         Hook { command: argv, timeout_ms: 1 }.with_user("app").with_success_codes(&[0, 7]).command.join("\n"),
-        Code::Unavailable.message("no leader"),
+        Failure::coded(Code::Unavailable, "no leader").to_string(),
         Digest([0xab; 32]).to_string(),
     ];
     SEEDS.iter().copied().map(Vec::from).chain(built.map(String::into_bytes)).collect()

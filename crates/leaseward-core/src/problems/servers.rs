@@ -6,7 +6,7 @@ use leaseward_state::feature::PROOFS;
 use leaseward_state::network::{FaultyLink, Severity};
 use leaseward_state::notify::Problem;
 use leaseward_state::server::{
-    Failure, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted, failed_move, failure_of, is_serving,
+    FailedAttempt, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted, failed_move, failure_of, is_serving,
     mount_pin, retrying,
 };
 use leaseward_state::standby::{CheckKind, Standby, check_result};
@@ -101,7 +101,7 @@ fn outage(
         // Every start and every move passes through these states.
         _ => {
             let problem = match recent_failures(server, now_ms).last() {
-                Some(Failure { machine, why, .. }) => {
+                Some(FailedAttempt { machine, why, .. }) => {
                     let text = format!("server {name} is down, and was last seen failing on {machine}: {why}");
                     kind.of("server", name, text).then(logs)
                 }
@@ -139,7 +139,7 @@ fn failed(state: &State, name: &ServerName) -> Option<Problem> {
     Some(kinds::SERVER_FAILED.of("server", name, text))
 }
 
-fn recent_failures(server: &Server, now_ms: u64) -> Vec<&Failure> {
+fn recent_failures(server: &Server, now_ms: u64) -> Vec<&FailedAttempt> {
     server
         .failures
         .iter()
@@ -186,7 +186,7 @@ fn risks(state: &State, name: &ServerName, server: &Server, now_ms: u64) -> Vec<
 
     let failures = recent_failures(server, now_ms);
     let is_tried = server.wanted == Wanted::Running && failure_of(state, name).is_none();
-    if let Some(Failure { at, machine, why, .. }) =
+    if let Some(FailedAttempt { at, machine, why, .. }) =
         failures.last().filter(|_| is_tried && failures.len() >= FLAPPING_FAILURES)
     {
         let text = format!("server {name} has failed repeatedly, last at {} on {machine}: {why}", time(*at));

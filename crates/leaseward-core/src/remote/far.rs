@@ -13,6 +13,7 @@ use std::time::Duration;
 use leaseward_os::TaskSet;
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::transport::{Duplex, Transport};
+use leaseward_state::Failure;
 use leaseward_state::{Code, MachineName};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -107,7 +108,7 @@ where
         let tunnel = async move {
             let _listeners = listeners;
             let close_reason = multiplex(self.stream, accepted, None::<NoDialer>, silence).await;
-            close_reason.code().message(close_reason)
+            Failure::coded(close_reason.code(), close_reason).to_string()
         };
         Ok((client, tunnel))
     }

@@ -1,6 +1,6 @@
 //! Explains a config set's rollout and the status of its members.
 
-use leaseward_state::code::CodedError;
+use leaseward_state::Failure;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, MachineName, SetName, State};
 use leaseward_sync::rollout::waits_for;
@@ -112,7 +112,7 @@ pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
 #[must_use]
 pub fn needs_takeover(member: &MemberSync) -> bool {
     let rejection = member.why.as_deref().filter(|_| member.phase == SyncPhase::Rejected && member.applied == 0);
-    rejection.is_some_and(|why| CodedError::lift(why, Code::Internal).code == Code::ForeignTarget)
+    rejection.is_some_and(|why| Failure::from(why).has_code(Code::ForeignTarget))
 }
 
 /// Returns the newest version that is live on the rejecting members, if it can be restored. They accepted no later one.

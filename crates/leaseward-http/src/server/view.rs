@@ -150,7 +150,7 @@ fn failover_target(heir: &FailoverTarget) -> model::FailoverTarget {
     model::FailoverTarget { machine: heir.machine.to_string(), readiness: readiness_name.to_owned(), lacking }
 }
 
-fn failure(failure: &leaseward_state::server::Failure) -> model::ServerFailure {
+fn failure(failure: &leaseward_state::server::FailedAttempt) -> model::ServerFailure {
     model::ServerFailure {
         at: failure.at.into(),
         machine: failure.machine.to_string(),

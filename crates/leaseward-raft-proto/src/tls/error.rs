@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use leaseward_state::Code;
-use leaseward_state::code::CodedError;
+use leaseward_state::Failure;
 use leaseward_state::plain_errors::plain_tls_error;
 use leaseward_state::propose::NotCommitted;
 use rustls::pki_types::UnixTime;
@@ -31,10 +31,7 @@ impl TlsError {
 
     /// Creates an error from a code that travelled as text.
     pub fn with_code(code: &str, reason: impl Display) -> Self {
-        Self::new(
-            Code::parse(code).unwrap_or(Code::Internal),
-            CodedError::lift(&reason.to_string(), Code::Internal).why,
-        )
+        Self::new(Code::parse(code).unwrap_or(Code::Internal), Failure::from(reason.to_string()).without_code())
     }
 
     pub(crate) fn unusable(reason: impl Display) -> Self {
@@ -117,8 +114,7 @@ impl From<leaseward_state::Refusal> for TlsError {
 
 impl From<NotCommitted> for TlsError {
     fn from(error: NotCommitted) -> Self {
-        let CodedError { code, why, .. } = CodedError::from(&error);
-        Self::new(Code::parse(&code).unwrap_or(Code::Internal), why)
+        Self::new(Code::parse(error.code()).unwrap_or(Code::Internal), error.reason())
     }
 }
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use leaseward_state::code::CodedError;
+use leaseward_state::Failure;
 use leaseward_state::command::{check_names, is_decodable, is_key_traffic};
 use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
@@ -161,7 +161,7 @@ impl Forwarder {
         let reason = format!(
             "the cluster is at feature level {level}, but this command needs {needs}: some node may run an older release"
         );
-        Err(CodedError::new(Code::FeatureLevelTooLow, reason).into())
+        Err(Failure::coded(Code::FeatureLevelTooLow, reason).into())
     }
 
     /// Returns whether a command of this level may be sent to a leader, which may run an older release.
@@ -244,15 +244,15 @@ impl Forwarder {
         let limit = if is_for_keys { KEY_COMMAND_BYTES_MAX } else { COMMAND_BYTES_MAX };
         if size > limit {
             let reason = format!("the command exceeds the limit of {limit} bytes");
-            return Err(CodedError::new(Code::LimitReached, reason).into());
+            return Err(Failure::coded(Code::LimitReached, reason).into());
         }
         if !is_decodable(&request.command) {
             let reason = "the command is nested too deeply; a transaction cannot contain another one";
-            return Err(CodedError::new(Code::LimitReached, reason).into());
+            return Err(Failure::coded(Code::LimitReached, reason).into());
         }
-        check_names(&request.command).map_err(|bad| CodedError::new(Code::Invalid, bad.to_string()))?;
+        check_names(&request.command).map_err(|bad| Failure::coded(Code::Invalid, bad.to_string()))?;
         if request.command.is_internal() {
-            return Err(CodedError::new(Code::OutdatedView, "only the leader can propose an internal command").into());
+            return Err(Failure::coded(Code::OutdatedView, "only the leader can propose an internal command").into());
         }
         // A forwarded request was checked by the node that received it.
         if may_forward {
@@ -297,7 +297,7 @@ impl Forwarder {
                     } else {
                         let reason =
                             format!("this command needs feature level {needs}, but the cluster is at a lower level");
-                        Err(CodedError::new(Code::FeatureLevelTooLow, reason).into())
+                        Err(Failure::coded(Code::FeatureLevelTooLow, reason).into())
                     }
                 }
                 Some(_) => return Err(NotCommitted::NoLeader),
@@ -362,7 +362,7 @@ impl Forwarder {
             // A retry gets the stored reply, and is not applied again.
             _ if key.is_some_and(|key| self.route.view.current().state.answer(key).is_some()) => Ok(()),
             Some(Code::Unavailable) => Err(NotCommitted::NoLeader),
-            _ => Err(CodedError::new(code, reason).into()),
+            _ => Err(Failure::coded(code, reason).into()),
         };
         for publish in request.command.publications_mut() {
             if let Err(error) = check.upgrade().ok_or(NotCommitted::NoLeader)?.check(publish).await {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_state::Failure;
 use leaseward_state::propose::NotCommitted;
 use openraft::ChangeMembers;
 use openraft::error::{ClientWriteError, RaftError};
@@ -96,7 +97,7 @@ impl Log {
             Self::Raft(log) => log.raft.change_membership(change, true).await.map(drop).map_err(|error| match error {
                 // Its entry may be in the log already, and the next leader may commit it.
                 RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NotCommitted::Unknown,
-                error => NotCommitted::Overloaded(error.to_string()),
+                error => NotCommitted::Overloaded(error.to_string().into()),
             }),
             Self::Database(log) => log.write(Write::Members(change)).await.map(drop),
         }
@@ -122,7 +123,7 @@ impl Log {
                     log.invite(term);
                     Ok(())
                 },
-                |(code, reason)| Err(code.message(reason)),
+                |(code, reason)| Err(Failure::coded(code, reason).to_string()),
             ),
         }
     }

@@ -24,7 +24,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use leaseward_state::Code;
-use leaseward_state::code::CodedError;
+use leaseward_state::Failure;
 use leaseward_state::propose::NotCommitted;
 use tokio::time::Instant;
 
@@ -229,7 +229,7 @@ impl PeerServer {
         let reason = "access control is enabled: send this request to the HTTP API with an access token";
         let refusal = match request {
             RpcRequest::Propose(proposal) if !proposal.command.is_of_programs() => {
-                RpcResponse::Proposed(Err(NotCommitted::from(CodedError::new(Code::PermissionDenied, reason))).into())
+                RpcResponse::Proposed(Err(NotCommitted::from(Failure::coded(Code::PermissionDenied, reason))).into())
             }
             RpcRequest::Members(_) => failed(Code::PermissionDenied, reason),
             _ => return None,

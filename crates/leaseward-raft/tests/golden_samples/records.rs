@@ -34,7 +34,7 @@ pub(crate) fn records() -> Vec<Record> {
         meta: single_entry("k", "v"),
         lock_delay_ms: 4,
     };
-    let failure = Failure {
+    let failure = FailedAttempt {
         token: TOKEN,
         attempt: 1,
         machine: machine(),

@@ -99,7 +99,7 @@ async fn admitted(cluster: &Cluster, request: RpcRequest) -> String {
     let tries = cluster.callers.iter().map(|(name, connector)| async move {
         let response = cluster.call(connector, request).await;
         let is_internal =
-            matches!(&response, RpcResponse::Proposed(Outcome::Overloaded(reason)) if reason.starts_with("LW0206"));
+            matches!(&response, RpcResponse::Proposed(Outcome::Overloaded(reason)) if reason.code() == Some("LW0206"));
         let is_denied =
             matches!(code(&response), Some(Code::PermissionDenied | Code::Unauthenticated | Code::TlsRequired));
         (!is_denied && !is_internal).then_some(*name)

@@ -13,7 +13,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use leaseward_os::{TaskSet, spawn_blocking};
-use leaseward_state::code::CodedError;
 use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::name::SetName;
@@ -59,7 +58,7 @@ impl std::fmt::Display for AttemptError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Source { why, .. } => f.write_str(why),
-            Self::Local(error) => f.write_str(&CodedError::new(error.code(), error).lower()),
+            Self::Local(error) => write!(f, "{}", leaseward_state::Failure::coded(error.code(), error)),
         }
     }
 }

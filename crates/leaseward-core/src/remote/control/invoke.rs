@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use leaseward_raft::runtime::random;
 use leaseward_state::Code;
+use leaseward_state::Failure;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -118,7 +119,7 @@ impl ScriptClient {
         let (Some(mut write), Some(mut read), Some(mut errors)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
-            return Err(Code::SshSpawn.message("cannot open pipes to ssh"));
+            return Err(Failure::coded(Code::SshSpawn, "cannot open pipes to ssh").to_string());
         };
 
         let mut stderr_tail = Vec::new();

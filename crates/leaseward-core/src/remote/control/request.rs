@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::Code;
+use leaseward_state::Failure;
 use leaseward_state::code::join_hook_output;
 
 use crate::limits::{CONTROL_OUTPUT_BYTES_MAX, LOGIN_OUTPUT_BYTES_MAX};
@@ -194,7 +195,10 @@ pub(crate) fn state(response: &ScriptResponse) -> Result<State, String> {
     let first = response.text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     let word = first.split(':').next().unwrap_or_default().trim().to_ascii_uppercase();
     let failed = |cause: &str| {
-        Err(join_hook_output(Code::ControlScriptOutput.message(format_args!("control script `status` {cause}")), first))
+        Err(join_hook_output(
+            Failure::coded(Code::ControlScriptOutput, format_args!("control script `status` {cause}")).to_string(),
+            first,
+        ))
     };
     if response.exit != 0 {
         return failed(&format!("exited with {}", response.exit));

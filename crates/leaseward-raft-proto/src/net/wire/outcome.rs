@@ -1,5 +1,6 @@
 //! The result of a proposal, as it is sent.
 
+use leaseward_state::Failure;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Reply, Revision};
 use serde::{Deserialize, Serialize};
@@ -18,8 +19,8 @@ pub enum Outcome {
     NotLeader,
     /// The command may or may not take effect. Retry only with the same idempotency key.
     Unknown,
-    /// The command was rejected before it was appended. The text may start with an `LWnnnn: ` code.
-    Overloaded(String),
+    /// The command was rejected before it was appended.
+    Overloaded(Failure),
 }
 
 impl From<Result<Committed, NotCommitted>> for Outcome {

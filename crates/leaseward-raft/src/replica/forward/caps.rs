@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use leaseward_postgres::Database;
-use leaseward_state::code::CodedError;
+use leaseward_state::Failure;
 use leaseward_state::{Code, Command};
 
 /// Refuses a command whose TTL or delay exceeds the database's limits.
-pub(super) fn check(command: &Command, database: &Database) -> Result<(), CodedError> {
+pub(super) fn check(command: &Command, database: &Database) -> Result<(), Failure> {
     let Database { max_ttl, max_grace, .. } = *database;
     let ms = |max: Duration| max.as_millis().try_into().unwrap_or(u64::MAX);
     let (quantity, requested, setting, max) = match (command.ttl_above(ms(max_ttl)), command.delay_above(ms(max_grace)))
@@ -21,5 +21,5 @@ pub(super) fn check(command: &Command, database: &Database) -> Result<(), CodedE
         "{quantity} of {requested:?} exceeds leasing.{setting} ({max:?}): shorten it, or raise that setting on every \
          node"
     );
-    Err(CodedError::new(Code::ExceedsRecoveryWait, reason))
+    Err(Failure::coded(Code::ExceedsRecoveryWait, reason))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use leaseward_os::Backoff;
 use leaseward_state::Code;
-use leaseward_state::code::CodedError;
+use leaseward_state::Failure;
 use leaseward_state::propose::NotCommitted;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -43,7 +43,7 @@ impl Route {
     /// Fails at once on a quarantined node, where waiting for a leader is futile.
     pub(super) fn check_not_quarantined(&self) -> Result<(), NotCommitted> {
         match self.health.quarantined() {
-            Some(reason) => Err(CodedError::new(Code::Quarantined, reason).into()),
+            Some(reason) => Err(Failure::coded(Code::Quarantined, reason).into()),
             None => Ok(()),
         }
     }

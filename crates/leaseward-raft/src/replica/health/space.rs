@@ -9,7 +9,7 @@
 //! 4. Inside the log's reserve, it accepts only commands that free space or keep servers running.
 //! 5. In the second half of that reserve, it accepts nothing.
 
-use leaseward_state::code::CodedError;
+use leaseward_state::Failure;
 use leaseward_state::command::is_key_traffic;
 use leaseward_state::kv::{ImportStep, KvCommand, Op, Txn};
 use leaseward_state::{Code, Command};
@@ -86,7 +86,7 @@ impl Space {
     }
 
     /// Checks that the leader has the space for a command.
-    pub(crate) fn admit(self, command: &Command) -> Result<(), CodedError> {
+    pub(crate) fn admit(self, command: &Command) -> Result<(), Failure> {
         let reason = if !self.has_room_for(0) && (self.free < self.reserve / 2 || !is_essential(command)) {
             "the leader's disk is nearly full"
         } else if self.is_short() && is_key_traffic(command) && stores_keys(command) {
@@ -94,7 +94,7 @@ impl Space {
         } else {
             return Ok(());
         };
-        Err(CodedError::new(Code::DiskFull, reason))
+        Err(Failure::coded(Code::DiskFull, reason))
     }
 }
 

@@ -19,7 +19,7 @@ use crate::server::apply::instances::follow_report;
 use crate::server::apply::rearrange::record_tried_machine;
 use crate::server::held_mounts::query::held_on;
 use crate::server::{
-    Assignment, Cause, Destination, Failure, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted,
+    Assignment, Cause, Destination, FailedAttempt, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted,
 };
 use crate::state::State;
 use crate::token::FencingToken;
@@ -250,7 +250,7 @@ pub(super) fn count_failure(
     reason: &str,
     machine_lost: bool,
 ) {
-    let counted = |failure: &Failure| failure.token == assignment.token && failure.attempt == attempt;
+    let counted = |failure: &FailedAttempt| failure.token == assignment.token && failure.attempt == attempt;
     if server.failures.iter().any(counted) {
         return;
     }
@@ -260,7 +260,7 @@ pub(super) fn count_failure(
         record_tried_machine(state, name, server, &assignment.machine);
         record_failure(state, name, &assignment.machine, reason);
     }
-    server.failures.push(Failure {
+    server.failures.push(FailedAttempt {
         token: assignment.token,
         attempt,
         machine: assignment.machine.clone(),

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
-use leaseward_state::code::CodedError;
+use leaseward_state::Failure;
 use leaseward_state::config::spec::DriftRule;
 use leaseward_state::config::{DriftedPath, SyncState};
 use leaseward_state::token::UnixMillis;
@@ -196,7 +196,7 @@ impl SetTask {
                 _ => None,
             })
         });
-        let reason = reason.await.unwrap_or_else(|error| Some(CodedError::new(error.code(), error).lower()))?;
+        let reason = reason.await.unwrap_or_else(|error| Some(Failure::coded(error.code(), error).to_string()))?;
         Some(format!("not adopted: {reason}"))
     }
 

@@ -7,6 +7,7 @@
 //! - A member that cannot reach the voters does not reject the version.
 
 use leaseward_state::Code;
+use leaseward_state::Failure;
 use leaseward_state::config::SyncState;
 use leaseward_state::text::public_reason;
 use tokio::time::{Instant, interval_at, sleep};
@@ -100,7 +101,11 @@ impl SetTask {
                     return;
                 }
                 // Reject the version, so that its rollout does not wait for this member forever.
-                Code::ContentMissing.message(format!("cannot fetch the version's content from any voter: {why}"))
+                Failure::coded(
+                    Code::ContentMissing,
+                    format!("cannot fetch the version's content from any voter: {why}"),
+                )
+                .to_string()
             }
         };
         self.refused(version, why).await;
