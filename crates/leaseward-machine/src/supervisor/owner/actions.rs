@@ -108,22 +108,7 @@ impl Supervisor {
     }
 
     /// As [`Self::exec`], but only in one start attempt, so that the end of that attempt also ends what the command
-    /// started.
-    ///
-    /// # Errors
-    /// [`ExecFailure`], unless the command exits with 0.
-    pub async fn exec_in_attempt(
-        &self,
-        server: &ServerName,
-        token: FencingToken,
-        attempt: u32,
-        command: Exec,
-    ) -> Result<(), ExecFailure> {
-        self.output_in_attempt(server, token, attempt, command, std::future::pending()).await.map(drop)
-    }
-
-    /// As [`Self::exec_in_attempt`], and returns the standard output. After `cancel`, it kills the command and waits
-    /// until that has exited.
+    /// started. Returns the standard output. After `cancel`, it kills the command and waits until that has exited.
     ///
     /// # Errors
     /// [`ExecFailure`], unless the command exits with 0.
