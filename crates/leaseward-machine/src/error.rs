@@ -156,35 +156,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns whether the same request may succeed later. A permission or size error is not retryable.
-    #[must_use]
-    pub fn is_retryable(&self) -> bool {
-        match self {
-            Self::Hook { outcome, .. } => {
-                matches!(outcome, HookOutcome::Transient | HookOutcome::TryLater | HookOutcome::Unknown)
-            }
-            Self::OtherTokenLives { .. }
-            | Self::Remains { .. }
-            | Self::Stopping { .. }
-            | Self::Unacked { .. }
-            | Self::Busy { .. } => true,
-            Self::Launch { why, .. } => !is_permission_or_size(why),
-            Self::Io { source, .. } => {
-                !matches!(source.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::FileTooLarge)
-            }
-            Self::StaleToken { .. }
-            | Self::Retired { .. }
-            | Self::NotHere { .. }
-            | Self::DeadlinePassed { .. }
-            | Self::Refused { .. }
-            | Self::BadOrder { .. }
-            | Self::Unproven { .. }
-            | Self::Action { .. }
-            | Self::Watchdog { .. }
-            | Self::Closed => false,
-        }
-    }
-
     /// Returns the stable code that documentation and scripts refer to.
     #[must_use]
     pub fn code(&self) -> &'static str {
@@ -213,33 +184,4 @@ impl Error {
 pub(crate) fn io_error(doing: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
     let path = path.into();
     move |source| Error::Io { doing, path, source }
-}
-
-/// Returns whether the reason for a failed start ends with the kernel's description of a permission or size error.
-fn is_permission_or_size(reason: &str) -> bool {
-    use nix::errno::Errno;
-    [Errno::EACCES, Errno::EPERM, Errno::E2BIG, Errno::EFBIG]
-        .into_iter()
-        .any(|errno| reason.ends_with(errno.desc()) || reason.ends_with(&io::Error::from(errno).to_string()))
-}
-
-#[cfg(test)]
-mod tests {
-    use nix::errno::Errno;
-
-    use super::*;
-
-    #[test]
-    fn permission_and_size_errors_are_not_retryable() {
-        let launch = |why| Error::Launch { server: "web".into(), why };
-        for errno in [Errno::EACCES, Errno::EPERM, Errno::EFBIG, Errno::EAGAIN] {
-            for error in [
-                io_error("open", "a")(errno.into()),
-                launch(format!("exec /Permission denied: {}", errno.desc())),
-                launch(format!("open a: {}", io::Error::from(errno))),
-            ] {
-                assert_eq!(error.is_retryable(), errno == Errno::EAGAIN, "{error}");
-            }
-        }
-    }
 }

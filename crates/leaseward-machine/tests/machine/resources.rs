@@ -175,7 +175,7 @@ async fn failed_start_is_rolled_back_and_reports_the_cause() {
         panic!("{error:?}")
     };
     assert!(why.contains("exit 2") && why.contains("this disk is not mine"), "{why}");
-    assert_eq!((error.code(), error.is_retryable()), ("LW0360", false));
+    assert_eq!(error.code(), "LW0360");
     assert_eq!((mounted(&at), lines(&steps)), (vec![], vec!["pre_start".to_owned(), "post_stop".to_owned()]));
     let failed = || (lines(&state) == ["FAILED_NOT_RESTARTABLE:N:Y"]).then_some(());
     wait_for("the state file", WAIT_MAX, failed);

@@ -161,7 +161,7 @@ async fn stale_tokens_passed_deadlines_and_second_instances_are_refused() {
 
     let stale = start(FencingToken(6), later()).await.unwrap_err();
     assert_matches!(stale, Error::StaleToken { seen: TOKEN, .. });
-    assert_eq!((stale.code(), stale.is_retryable()), ("LW0310", false));
+    assert_eq!(stale.code(), "LW0310");
     let second = start(FencingToken(8), later()).await.unwrap_err();
     assert_matches!(second, Error::OtherTokenLives { token: TOKEN, .. });
     let passed = start(TOKEN, BootInstant::now()).await.unwrap_err();
@@ -201,7 +201,7 @@ async fn retired_token_never_starts_again() {
     supervisor.retire(&server_name(), TOKEN).await.unwrap();
     let retired = supervisor.start(order(run())).await.unwrap_err();
     assert_matches!(retired, Error::Retired { token: TOKEN, .. });
-    assert_eq!((retired.code(), retired.is_retryable()), ("LW0310", false));
+    assert_eq!(retired.code(), "LW0310");
     drop(supervisor);
     let (supervisor, _, mut events) = supervise(&fixture).await;
     let retired = supervisor.start(order(run())).await;
