@@ -297,7 +297,7 @@ impl Program {
                 // Shells report death by a signal in the same way.
                 let code = status.signal().map(|signal| 128 + signal);
                 let code = code.or(status.code()).unwrap_or(1);
-                match HookOutcome::from_exit_with(self.step, code, self.success_codes.as_deref()) {
+                match HookOutcome::from_exit(self.step, code, self.success_codes.as_deref()) {
                     HookOutcome::Done => return Ok(()),
                     // All failures on a standby have the same effect.
                     other if self.step == HookStep::Prepare => (other, format!("exit {code}")),
@@ -386,7 +386,7 @@ mod tests {
             let side = |start, stop| if step.is_stop_side() { stop } else { start };
             for (code, start, stop) in rows {
                 let expected = if (step, code) == (HookStep::Fence, 4) { Transient } else { side(start, stop) };
-                assert_eq!(HookOutcome::from_exit(step, code), expected, "{step:?} {code}");
+                assert_eq!(HookOutcome::from_exit(step, code, None), expected, "{step:?} {code}");
             }
             assert_eq!(HookOutcome::cut_short(step), side(Transient, NeedsFence), "{step:?}");
         }

@@ -24,13 +24,8 @@ pub enum HookOutcome {
 }
 
 impl HookOutcome {
-    /// Returns what an exit code means for a stored hook that lists no success codes. Codes above 128 stand for signals.
-    #[must_use]
-    pub fn from_exit(step: HookStep, code: i32) -> Self {
-        Self::from_exit_with(step, code, None)
-    }
-
-    pub(super) fn from_exit_with(step: HookStep, code: i32, success_codes: Option<&[u8]>) -> Self {
+    /// Returns what a hook's exit code means. Codes above 128 stand for signals.
+    pub(super) fn from_exit(step: HookStep, code: i32, success_codes: Option<&[u8]>) -> Self {
         let success_codes = success_codes.unwrap_or(step.unlisted_success_codes());
         match code {
             0..128 if success_codes.iter().any(|success| i32::from(*success) == code) => Self::Done,
