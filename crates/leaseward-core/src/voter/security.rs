@@ -112,7 +112,7 @@ impl Administrator {
                 _ => None,
             };
         }
-        Ok(self.replica.init_ca(ca, trust, true, self.principal()).await?)
+        Ok(self.replica.init_ca(ca, trust, true, self.principal(), None).await?)
     }
 
     /// Creates a join token for one voter: `machine`, or any if that is `None`.

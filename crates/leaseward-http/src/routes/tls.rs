@@ -121,7 +121,7 @@ async fn init(
     write.without_condition()?;
     let lifetime_ms = body.cert_ttl.unwrap_or(CERTIFICATE_LIFETIME.into()).millis();
     let trust = Trust { lifetime_ms, ..Trust::default() };
-    api.replica.init_ca_with(signer(body.ca)?, trust, false, api.principal(&write), write.credential()).await?;
+    api.replica.init_ca(signer(body.ca)?, trust, false, api.principal(&write), write.credential()).await?;
     status(&api, &api.local_state()).await
 }
 

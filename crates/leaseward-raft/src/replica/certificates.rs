@@ -53,19 +53,8 @@ impl Replica {
     /// cluster that has certificates. A call that was interrupted can be repeated.
     ///
     /// # Errors
-    /// If the cluster refuses, or the files cannot be written.
+    /// If the cluster refuses, `credential` is no longer valid at the commit, or the files cannot be written.
     pub fn init_ca(
-        &self,
-        ca: Signer,
-        trust: Trust,
-        replace: bool,
-        principal: Principal,
-    ) -> BoxedFuture<'_, Result<(), TlsError>> {
-        self.init_ca_with(ca, trust, replace, principal, None)
-    }
-
-    /// Like [`Replica::init_ca`], unless the credential is no longer valid when the CA is committed.
-    pub fn init_ca_with(
         &self,
         ca: Signer,
         trust: Trust,

@@ -61,7 +61,7 @@ impl Cluster {
         let ca = Signer::generate().expect("a CA");
         let pinned = ClientTls::pinned(ca.authority().id);
         let trust = Trust { mode: TlsMode::Require, lifetime_ms: 86_400_000, ..Trust::default() };
-        replica.init_ca(ca, trust, false, Principal::Anonymous("test".into())).await.expect("a certificate");
+        replica.init_ca(ca, trust, false, Principal::Anonymous("test".into()), None).await.expect("a certificate");
         let callers = vec![
             ("plaintext", Transport::PlainLoopback.into()),
             ("anonymous", Connector::Program(pinned.clone(), None)),
