@@ -53,7 +53,3 @@ pub use replica::{check_ready, exclusion, hosting_of};
 /// Log targets under which openraft reports every failed attempt to reach a peer, dozens of times a second. Fatal
 /// errors of the core are logged under other targets.
 pub const REPETITIONS: [&str; 2] = ["openraft::replication", "openraft::engine::handler::replication_handler"];
-
-/// The log target on which openraft warns that it ignored an outdated message. That happens in every election and
-/// membership change.
-pub const STALE_MESSAGES: &str = "openraft::core::raft_core";

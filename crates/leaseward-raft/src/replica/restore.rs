@@ -30,7 +30,7 @@ use crate::stored::{LogPosition, Membership, StoredMembership};
 use crate::types::{NodeId, NodeInfo, VotingEligibility};
 
 pub use self::stopped::{StoppedNode, Transition};
-pub use self::unfinished::{RESTORED_CA, Unfinished, check_finished, leave_generation};
+pub use self::unfinished::{RESTORED_CA, Unfinished, check_finished};
 
 /// The ID of a cluster's first node.
 const FIRST: NodeId = 1;

@@ -168,16 +168,6 @@ impl Unfinished {
     }
 }
 
-/// Moves the files of a stopped node into a subdirectory, so that it can join a later generation as a new node. The
-/// machine's own files stay. It can be repeated after an interruption, because the identity goes last.
-///
-/// # Errors
-/// [`StartError`], with `LW0606` if the node is running.
-pub fn leave_generation(dir: &Path) -> Result<(), StartError> {
-    let node = OldNode::open(dir)?;
-    if dir.join("identity").exists() { node.set_aside().map(drop) } else { Ok(()) }
-}
-
 /// The locked data directory of a stopped node that is about to be replaced. Its files may be damaged or missing. The
 /// node can start again as long as no method has moved them. Every method blocks.
 #[derive(Debug)]
