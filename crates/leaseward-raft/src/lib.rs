@@ -29,7 +29,6 @@ pub use leaseward_raft_proto::{codec, net, rules, runtime, stored, tls, types};
 pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
 pub use replica::forward::Internal;
 pub use replica::leasing::LeasingStatus;
-pub use replica::rpc::polls::machine_view;
 pub use replica::{Replica, Start, StartError, StartOptions};
 pub use runtime::BoxedFuture;
 pub use settings::{Settings, Timing};

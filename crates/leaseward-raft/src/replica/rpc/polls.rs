@@ -2,20 +2,13 @@
 
 use std::sync::Arc;
 
-use leaseward_state::machine::MachinePoll;
 use leaseward_state::poll::{Poll, Respond, Topic};
-use leaseward_state::{Code, MachineName, Revision, State};
+use leaseward_state::{Code, MachineName, State};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::net::wire::{MachineView, RpcResponse};
+use crate::net::wire::RpcResponse;
 use crate::replica::rpc::{LONG_POLL_TIMEOUT, PeerServer, failed};
 use crate::rules::{Rule, broken};
-
-/// Returns what a machine should do and have, under the revision that changed it last.
-#[must_use]
-pub fn machine_view(state: &State, machine: &MachineName) -> MachineView {
-    MachinePoll(machine.clone(), Revision(0)).respond(state).into_released()
-}
 
 impl PeerServer {
     /// Waits as the poll requires, and returns the state for its response.
