@@ -212,9 +212,3 @@ impl SafetyRule {
         DISABLED.set(rule);
     }
 }
-
-/// Disables rule R7 on this thread, or enables all rules.
-#[cfg(feature = "mutants")]
-pub fn forget_tokens(disabled: bool) {
-    SafetyRule::disable(disabled.then_some(SafetyRule::FencedWrite));
-}

@@ -8,7 +8,7 @@ use leaseward_state::extended::Orders;
 use leaseward_state::machine::MachinePoll;
 use leaseward_state::poll::Respond;
 use leaseward_state::server::{Failback, ManagerKind, ServerExtension, ServerSpec, Wanted};
-use leaseward_state::standby::{CheckKind, ReportStandby, Standby, StandbyCheck};
+use leaseward_state::standby::{CheckKind, ReportStandby, Standby, StandbyCheck, StandbyPoll};
 use leaseward_state::{Command, Reply, Revision, UnixMillis};
 
 use crate::run::relate;
@@ -26,7 +26,7 @@ fn put(change: impl FnOnce(&mut ServerSpec, &mut StandbyCheck)) -> Command {
 fn report(world: &World, name: &str, passed: bool) -> Command {
     let machine = machine(name);
     let session = world.state.machine(&machine).and_then(|it| it.session).expect("it is connected");
-    let order = world.state.standby_orders(&machine).remove(0);
+    let order = StandbyPoll(machine.clone()).respond(&world.state).1.remove(0);
     let failure = (!passed).then(|| "exit 1; output: secret".to_owned());
     ReportStandby { machine, session, server: order.server, epoch: order.epoch, failure, kind: CheckKind::Standby }
         .into()

@@ -79,14 +79,6 @@ impl Respond for PreferencePoll {
     }
 }
 
-impl State {
-    /// Returns the standby checks that a machine should run.
-    #[must_use]
-    pub fn standby_orders(&self, machine: &MachineName) -> Vec<StandbyOrder> {
-        check_orders(self, CheckKind::Standby, machine)
-    }
-}
-
 /// Returns the checks of one kind that a machine should run.
 #[must_use]
 pub fn check_orders(state: &State, kind: CheckKind, machine: &MachineName) -> Vec<StandbyOrder> {
