@@ -78,6 +78,7 @@ impl Transport {
     }
 
     /// As [`Transport::listen`], on a socket that is already bound.
+    #[doc(hidden)]
     pub fn adopt(self, bound: &std::net::TcpListener) -> io::Result<Listener> {
         self.check(bound.local_addr()?)?;
         bound.set_nonblocking(true)?;

@@ -118,6 +118,7 @@ impl TlsFiles {
         read_if_present(&self.signer_path(authority))?.map(|key| Signer::new(authority.clone(), &key)).transpose()
     }
 
+    #[doc(hidden)]
     pub fn save_signer(&self, signer: &Signer) -> Result<(), TlsError> {
         write(&self.signer_path(signer.authority()), signer.key.to_pem().as_bytes(), PRIVATE)
     }
