@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use leaseward::client::{Client, balance};
+use leaseward::client::Client;
+use leaseward_core::internal::balance;
 use leaseward_raft::net::transport::Transport;
 use leaseward_state::MachineName;
 use leaseward_tests::{Lab, Plan, WAIT_MAX, sockets};

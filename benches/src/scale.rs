@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use leaseward::client::Client;
-use leaseward::types::{Renewal, Renewed};
+use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_state::command::Acquire;
 use leaseward_state::shares::Pool;
 use leaseward_state::{Command, LeaseName, Reply, Revision, SessionId};

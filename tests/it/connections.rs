@@ -1,6 +1,6 @@
 //! How many connections real agents hold, and to which voters.
 
-use leaseward::client::balance;
+use leaseward_core::internal::balance;
 use leaseward_state::MachineName;
 use leaseward_test_support::left_out;
 use leaseward_tests::relay::Source;

@@ -132,7 +132,7 @@ mod timed {
         let agent = node.agent(config()).await.unwrap();
 
         // Both of the host's workers block for longer than the TTL.
-        let block = || tokio::spawn(async move { std::thread::sleep(leaseward::limits::TTL * 3 / 2) });
+        let block = || tokio::spawn(async move { std::thread::sleep(leaseward_core::internal::limits::TTL * 3 / 2) });
         futures_util::future::join_all([block(), block()]).await;
         assert_undisturbed(&site, "n2");
         agent.stop().await.unwrap();

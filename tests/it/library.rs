@@ -38,13 +38,14 @@ async fn until_queued(cluster: &Cluster, count: usize) {
 }
 
 #[tokio::test]
-async fn low_level_calls_need_no_other_crate() {
+async fn low_level_calls_accept_the_longest_timeouts() {
     use leaseward::client::Client;
-    use leaseward::types::{
-        CallError, Command, Committed, Connector, NodeStatus, Refusal, Renewal, Renewed, Replica, Reply, Revision,
-        Settings, Start, StartOptions, Timing, Transport, state,
-    };
-    use leaseward::voter::Voter;
+    use leaseward::types::{Command, Committed, Connector, Refusal, Reply, Revision, Settings, Transport};
+    use leaseward_core::internal::Voter;
+    use leaseward_raft::net::connection::CallError;
+    use leaseward_raft::net::wire::{NodeStatus, Renewal, Renewed};
+    use leaseward_raft::{Replica, Start, StartOptions, Timing};
+    use leaseward_state::limits::TTL_MS_MAX;
 
     let (dir, listen) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], leaseward_tests::free_port()).into());
     let mut settings = Settings::new("n1", dir.path(), listen);
@@ -53,7 +54,7 @@ async fn low_level_calls_need_no_other_crate() {
     Replica::ready(voter.replica()).await;
     let client = Client::with_connector(vec![listen.to_string()], Connector::Plain(Transport::PlainLoopback));
     let NodeStatus { name, .. } = client.status().await.unwrap();
-    let open = Command::OpenSession { name, ttl_ms: state::limits::TTL_MS_MAX };
+    let open = Command::OpenSession { name, ttl_ms: TTL_MS_MAX };
     let Committed { reply, .. } = client.write_within(open, Duration::MAX).await.unwrap();
     let Reply::Session(session) = reply else { panic!("{reply:?}") };
     let renewed: Result<_, CallError> = client.renew(vec![Renewal { session, known: Revision(0) }], HOUR).await;

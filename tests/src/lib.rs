@@ -292,7 +292,7 @@ impl Lab {
     pub fn preferred_voters(&self, machine: usize) -> [usize; 3] {
         let name = leaseward_state::MachineName::new(format!("m{}", machine + 1)).expect("a name");
         let mut ranked = [0, 1, 2].map(|voter| self.peers[voter].to_string());
-        leaseward::client::balance::rank(&name, &mut ranked);
+        leaseward_core::internal::balance::rank(&name, &mut ranked);
         ranked.map(|address| self.peers.iter().position(|peer| peer.to_string() == address).expect("a voter"))
     }
 

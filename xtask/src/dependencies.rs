@@ -48,6 +48,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "leaseward-cli",
         &[
+            "leaseward-core",
             "leaseward",
             "leaseward-http",
             "leaseward-etcd",

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use leaseward::agent::simulated::{self, Polls};
 use leaseward::client::Client;
 use leaseward::client::clock::Moment;
 use leaseward::client::keepalive::Keeper;
+use leaseward_core::internal::simulated::{self, Polls};
 use leaseward_raft::net::wire::VersionOrder;
 use leaseward_raft::runtime::random;
 use leaseward_state::command::OpenMachine;

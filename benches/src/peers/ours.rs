@@ -4,8 +4,9 @@ use std::marker::PhantomData;
 use std::net::SocketAddr;
 
 use leaseward::Cluster;
-use leaseward::types::{Command, Renewal, Renewed, Reply, Revision, SessionId};
+use leaseward::types::{Command, Reply, Revision, SessionId};
 use leaseward_http::model;
+use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_tests::{Lab, Plan, WAIT_MAX};
 
 use super::etcd::Session;

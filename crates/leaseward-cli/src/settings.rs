@@ -277,7 +277,7 @@ impl Default for Storage {
         Self {
             snapshot_after_bytes: leaseward_raft::limits::SNAPSHOT_AFTER_BYTES,
             log_bytes_kept: leaseward_raft::limits::LOG_BYTES_KEPT,
-            content_kept: DurationSetting(leaseward::limits::BLOB_PIN_DURATION),
+            content_kept: DurationSetting(leaseward_core::internal::limits::BLOB_PIN_DURATION),
         }
     }
 }
@@ -348,7 +348,7 @@ impl Settings {
         }
         // Specs and certificates name the machine, so a new host name must not rename it.
         if !has("node", "name")
-            && let Some(name) = leaseward::internal::saved_machine_name(&settings.agent_dir())
+            && let Some(name) = leaseward_core::internal::saved_machine_name(&settings.agent_dir())
         {
             settings.node.name = name.to_string();
         }

@@ -1,24 +1,25 @@
-//! A low-level client of the peer protocol, with retries and failover between nodes. Most programs use
-//! [`crate::Cluster`] instead. This file keeps the connection and makes single attempts, and `retry` repeats them.
+//! The client behind a [`Cluster`](crate::Cluster), and the renewal of sessions. Most programs need only `Cluster`.
 //!
 //! Invariants:
 //! - An unresponsive node costs one attempt, not the caller's whole timeout.
 //! - A client never returns to an earlier recovery generation of its cluster.
 
+// This file keeps the connection and makes single attempts, and `retry` repeats them. The methods that take or return
+// the peer protocol's messages are `#[doc(hidden)]`: they are for Leaseward's other crates, as `internal` is.
+
 pub(crate) mod acquire;
 mod agent_polls;
 #[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod balance;
+pub(crate) mod balance;
 pub mod clock;
 pub(crate) mod cluster_id;
 pub(crate) mod connect;
 #[cfg(feature = "server")]
-pub mod enrolment;
+pub(crate) mod enrolment;
 pub(crate) mod holder;
 pub(crate) mod host_runtime;
 pub mod keepalive;
-pub mod lease;
+pub(crate) mod lease;
 pub(crate) mod lifecycle;
 #[cfg(feature = "server")]
 pub(crate) mod lockout;
@@ -211,7 +212,7 @@ impl Client {
     /// peer addresses.
     ///
     /// # Errors
-    /// As [`Client::status`].
+    /// As [`Cluster::nodes`](crate::Cluster::nodes).
     pub async fn learn(&self) -> Result<Vec<String>> {
         let status = self.status().await?;
         self.add_addresses(status.membership.nodes.values().map(|node| &node.peer_address));
@@ -281,6 +282,7 @@ impl Client {
     ///
     /// `turn` is the value of [`Client::turn`] when the failed request was sent. The call does nothing if the client
     /// has switched since, so concurrent failures do not skip a healthy node.
+    #[doc(hidden)]
     pub async fn rotate(&self, turn: usize) {
         if let Some(owner) = self.owner() {
             return self.leave(owner, turn).await;
@@ -309,6 +311,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`] if connecting or the call fails. After a failed call, the client switches to the next node.
+    #[doc(hidden)]
     pub async fn ask_once(&self, request: &RpcRequest, timeout: Duration) -> Result<RpcResponse, CallError> {
         self.request_in_turn(request, timeout).await.map(|(response, _)| response)
     }
@@ -435,6 +438,7 @@ impl Client {
 
     /// Returns a counter that changes when the client switches nodes. See [`Client::rotate`].
     #[must_use]
+    #[doc(hidden)]
     pub fn turn(&self) -> usize {
         self.owner().unwrap_or(self).shared.next.load(Ordering::Relaxed)
     }
@@ -444,6 +448,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`] if the connection fails, `timeout` elapses, or the node does not serve renewals.
+    #[doc(hidden)]
     pub async fn renew(&self, renewals: Vec<Renewal>, timeout: Duration) -> Result<Option<Vec<Renewed>>, CallError> {
         self.renewal_results(self.request_in_turn(&RpcRequest::Renew(renewals), timeout).await?).await
     }

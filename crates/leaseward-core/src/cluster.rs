@@ -121,7 +121,7 @@ impl Cluster {
     /// safe.
     ///
     /// # Errors
-    /// [`Error::Name`] for an invalid name, `LW0107` if no node supports feature level 19, or as [`Client::ask`].
+    /// [`Error::Name`] for an invalid name, `LW0107` if no node supports feature level 19, or as [`Cluster::nodes`].
     pub async fn holder(&self, lease: &str) -> Result<Option<Holder>> {
         Holder::read(&self.client, LeaseName::new(lease)?).await
     }
@@ -162,7 +162,7 @@ impl Cluster {
     /// Returns the names of all timers.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// As [`Cluster::nodes`].
     pub async fn timers(&self) -> Result<Vec<TimerName>> {
         crate::timer::names(&self.client).await
     }

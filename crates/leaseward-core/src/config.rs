@@ -23,4 +23,4 @@ pub(crate) mod leader;
 pub(crate) mod publish;
 #[cfg(feature = "server")]
 pub(crate) mod sync;
-pub mod watch;
+pub(crate) mod watch;

@@ -41,15 +41,17 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::agent::AgentHandle;
 use crate::agent::address_book::AddressBook;
 use crate::agent::own_node::OwnNode;
-use crate::agent::{Agent, AgentConfig, AgentHandle};
+use crate::agent::run::Agent;
 use crate::background::Background;
 use crate::client::balance::Balancer;
 use crate::client::{Client, enrolment};
 use crate::cluster::builder::Contacts;
 use crate::cluster::{Builder, Cluster};
 use crate::error::{Error, Result};
+use crate::machine::AgentConfig;
 use crate::voter::embedded::AgentRuntime;
 
 const SHIM: &str = "--leaseward-shim";

@@ -12,6 +12,7 @@ pub use crate::agent::identity::saved_machine_name;
 pub use crate::agent::own_node::OwnNode;
 pub use crate::agent::reports::send_reports;
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
+pub use crate::background::Background;
 use crate::client::Client;
 use crate::client::clock::Moment;
 pub use crate::client::cluster_id::{pin_conflict, read_id};
@@ -19,6 +20,8 @@ use crate::client::keepalive::{Keeper, KeeperOptions};
 pub use crate::client::lockout::{Admission, lockout_repair, try_certificate};
 use crate::cluster::{self, Cluster};
 pub use crate::config::leader::adopt::member_private_mode;
+pub use crate::content::shared::{download_all, upload_all};
+pub use crate::content::{PreparedVersion, QuorumContent};
 pub use crate::notify::leader::{LostVersions, run_notifications};
 pub use crate::notify::term::Sender;
 pub use crate::problems::links::watch_links;
@@ -28,17 +31,40 @@ pub use crate::server::agent::kills::Kills;
 pub use crate::server::agent::server_loop::{LoopContext, ServerLoop, Wakeup};
 pub use crate::server::agent::supervise::Supervise;
 pub use crate::server::leader::fence_hook::{HookRunner, LostInstance, run_fence_hooks};
+pub use crate::server::outage;
 pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
+pub use crate::singleton::RestartBackoff;
 pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};
 pub use crate::timer::leader::run_timers;
-pub use crate::voter::backup::check::{Checked, examine};
-pub use crate::voter::backup::format::append_ca;
-pub use crate::voter::backup::recover::{back_up, recover_in_place};
-pub use crate::voter::backup::restore::{Progress, rehearse, restore_with};
-pub use crate::voter::backup::schedule::{BackupSchedule, SealCa};
-pub use crate::voter::security::{finish_init, kept_ca, retire_certificate};
+pub use crate::voter::Voter;
+pub use crate::voter::security::{Administrator, JOIN_TOKEN_TTL, finish_init, kept_ca, numbered, retire_certificate};
 pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
+
+/// Backups, and the restore and recovery of a data directory.
+pub mod backup {
+    pub use crate::voter::backup::check::{Checked, examine};
+    pub use crate::voter::backup::format::append_ca;
+    pub use crate::voter::backup::recover::{back_up, recover, recover_in_place};
+    pub use crate::voter::backup::restore::{Progress, rehearse, restore, restore_with};
+    pub use crate::voter::backup::schedule::{BackupSchedule, SealCa};
+    pub use crate::voter::backup::{Backup, Contents, Recovered, Restored, verify};
+}
+
+/// Spreads the agents' connections over the voters.
+pub mod balance {
+    pub use crate::client::balance::{Balancer, rank};
+}
+
+/// Gets and renews a machine's certificate.
+pub mod enrolment {
+    pub use crate::client::enrolment::{Applicant, keep_current};
+}
+
+/// The defaults that other crates share.
+pub mod limits {
+    pub use crate::limits::{BLOB_PIN_DURATION, COMPARE_CLUSTERS_WITHIN, TTL, WRITE_WITHIN};
+}
 
 /// The list of problems, and the descriptions that it shares with the API's views.
 pub mod problems {
@@ -55,6 +81,16 @@ pub mod problems {
     pub use crate::problems::text::duration_text;
     pub use crate::problems::{Sources, list};
     pub use crate::survey::{NodeResponse, Survey, SurveyedNode};
+}
+
+/// Machines that are reached by ssh.
+pub mod remote {
+    pub use crate::remote::{MANAGER_LABEL, control, far, near, ssh};
+}
+
+/// The network side of an agent, for benchmarks.
+pub mod simulated {
+    pub use crate::agent::simulated::{Polls, content, keeper};
 }
 
 /// Like [`Cluster::with_client`], with a name that does not depend on the process ID.

@@ -1,5 +1,5 @@
-//! The implementation of the `leaseward` crate, which documents the API and has the guide and the examples. Items that
-//! its docs do not show are implementation details.
+//! The implementation of the `leaseward` crate, which has the guide and the examples. Both crates offer the same paths,
+//! except that `leaseward` adds `http` and `etcd`.
 //!
 //! Depend on this crate directly for a smaller, client-only build. Under the name `leaseward`, the same source compiles
 //! with either crate:
@@ -14,15 +14,17 @@
 //! | `config` (default) | Watching and publishing config files |
 //! | `server` | `config`, embedded nodes, the agent, config sets on disk and the test kit |
 
-#![cfg_attr(not(feature = "server"), allow(dead_code, reason = "the full build finds what no feature uses"))]
+#![cfg_attr(
+    not(feature = "server"),
+    allow(dead_code, unreachable_pub, reason = "the full build finds what no feature uses or exports")
+)]
 
 mod background;
 pub mod client;
-pub mod cluster;
+mod cluster;
 mod error;
 mod kv;
-mod legacy;
-pub mod limits;
+mod limits;
 mod singleton;
 pub mod timer;
 pub mod types;
@@ -38,6 +40,8 @@ mod last_warning;
 pub mod agent;
 #[cfg(feature = "server")]
 mod authorities;
+#[cfg(feature = "server")]
+pub mod backup;
 #[cfg(feature = "server")]
 mod capabilities;
 #[cfg(feature = "server")]
@@ -56,7 +60,7 @@ mod notify;
 #[cfg(feature = "server")]
 mod problems;
 #[cfg(feature = "server")]
-pub mod remote;
+mod remote;
 #[cfg(feature = "server")]
 mod server;
 #[cfg(feature = "server")]
@@ -66,12 +70,10 @@ mod survey;
 #[cfg(feature = "server")]
 pub mod testing;
 #[cfg(feature = "server")]
-pub mod voter;
+mod voter;
 #[cfg(feature = "server")]
 mod webhook;
 
-#[doc(hidden)]
-pub use background::Background;
 pub use client::holder::{Holder, HolderWatch};
 pub use client::lease::Lease;
 pub use cluster::{Cluster, LeaseRequest, Node};
@@ -81,8 +83,6 @@ pub use kv::{KeyChange, KeyValue, KeyWatch, Kv};
 pub use leaseward_raft::{Database, DatabaseError};
 pub use leaseward_state::access::Role;
 pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName};
-#[doc(hidden)]
-pub use singleton::RestartBackoff;
 pub use singleton::{BoxError, Singleton, SingletonHandle};
 pub use timer::{Misfire, TimerHandle, TimerRequest, TimerRun};
 pub use tokio_util::sync::CancellationToken;
@@ -95,18 +95,9 @@ pub use self::{
 
 #[cfg(feature = "server")]
 pub use self::{
-    agent::{Agent, AgentConfig},
+    agent::run::Agent,
     cluster::{Backups, Builder},
     config::sync::{SetSync, SyncRequest},
-    content::{Arrivals, PreparedVersion, QuorumContent},
+    content::Arrivals,
+    machine::AgentConfig,
 };
-
-// Released paths of items that live elsewhere.
-#[doc(hidden)]
-pub use self::client::{clock, keepalive as keeper, lease};
-#[cfg(feature = "config")]
-#[doc(hidden)]
-pub use self::config::watch as config_watch;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use self::{agent::readiness, content::PreparedVersion as Ready, voter::backup};

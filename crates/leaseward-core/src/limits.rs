@@ -1,13 +1,9 @@
 //! The crate's timeouts, intervals and size limits, with their reasons.
 
-mod legacy;
-
-#[doc(hidden)]
-pub use self::legacy::*;
 use std::time::Duration;
 
 /// Maximum relative difference between two clocks' rates: 0.1%. The raw clock's crystal is ten times more accurate.
-pub const CLOCK_RATE_ERROR: f64 = 0.001;
+pub(crate) const CLOCK_RATE_ERROR: f64 = 0.001;
 
 /// Default time to live of a session.
 pub const TTL: Duration = Duration::from_secs(3);
@@ -16,7 +12,7 @@ pub const TTL: Duration = Duration::from_secs(3);
 pub(crate) const STALL_LIMIT: Duration = Duration::from_secs(120);
 
 /// Renewals per TTL, so that a session survives lost renewals.
-pub const RENEWALS_PER_TTL: u32 = 4;
+pub(crate) const RENEWALS_PER_TTL: u32 = 4;
 
 /// Renewals of held leases in one request. They take at most 20 KiB, so a node counts the request as small.
 pub(crate) const RENEWAL_BATCH_MAX: usize = 1_024;
@@ -48,7 +44,7 @@ pub(crate) const WEBHOOK_FILE_BYTES_MAX: u64 = 1 << 20;
 pub(crate) const WEBHOOK_THREADS_MAX: usize = 256;
 
 /// Timeout of a request to one node on a LAN, before the client tries another.
-pub const ATTEMPT: Duration = Duration::from_millis(1_500);
+pub(crate) const ATTEMPT: Duration = Duration::from_millis(1_500);
 
 /// Timeout of the renewal that resumes a saved session. Like any renewal, it may wait for slow commits.
 #[cfg(feature = "server")]
@@ -57,11 +53,11 @@ pub(crate) fn resume_timeout(ttl: Duration) -> Duration {
 }
 
 /// Delay between attempts at a request.
-pub const RETRY_PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Minimum time left for another attempt at a write. A shorter attempt would be cut off, turning a known failure into
 /// an unknown outcome.
-pub const LAST_ATTEMPT_MIN: Duration = Duration::from_millis(100);
+pub(crate) const LAST_ATTEMPT_MIN: Duration = Duration::from_millis(100);
 
 /// Total timeout of a write. Its outcome may be unknown afterwards.
 pub const WRITE_WITHIN: Duration = Duration::from_secs(10);
@@ -85,7 +81,7 @@ pub(crate) const QUEUE_RETRY: Duration = Duration::from_millis(250);
 pub(crate) const GRANT_POLLS_MAX: usize = leaseward_raft_proto::limits::REQUESTS_PER_CONNECTION_MAX / 4;
 
 /// Minimum and maximum delay before a singleton queues again. A term that lasts as long as the maximum resets it.
-pub const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+pub(crate) const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
 /// Timeout of each step of a publish. The commit includes copying the content to a quorum.
 pub(crate) const PUBLISH_STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -98,26 +94,26 @@ pub(crate) const EDIT_TRIES: usize = 50;
 
 /// TTL of a config watch's session, and so how long a dead program stays in the monitor. An idle watch renews every
 /// quarter of it.
-pub const PROGRAM_TTL: Duration = Duration::from_secs(10);
+pub(crate) const PROGRAM_TTL: Duration = Duration::from_secs(10);
 
 /// Timeout of a config watch's long poll. A healthy voter responds within 10 s.
-pub const VIEW_WITHIN: Duration = Duration::from_secs(12);
+pub(crate) const VIEW_WITHIN: Duration = Duration::from_secs(12);
 
 /// Minimum and maximum retry delay for fetching a config file. A voter has a version's content shortly after the
 /// commit.
-pub const CONFIG_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
+pub(crate) const CONFIG_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 
 /// Maximum size of a watched config file, in bytes. The file is held in memory and parsed at once.
-pub const CONFIG_FILE_BYTES_MAX: u64 = 4 << 20;
+pub(crate) const CONFIG_FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Maximum length of a program's rejection reason, in characters. It is shown in a table.
-pub const REASON_CHARS_MAX: usize = 1_000;
+pub(crate) const REASON_CHARS_MAX: usize = 1_000;
 
 /// Capacity of an agent's queue of outgoing reports.
-pub const REPORTS_WAITING_MAX: usize = 4_096;
+pub(crate) const REPORTS_WAITING_MAX: usize = 4_096;
 
 /// How long a server waits for the newest version of a config set before it starts with an older local one.
-pub const SETS_WITHIN: Duration = Duration::from_secs(10);
+pub(crate) const SETS_WITHIN: Duration = Duration::from_secs(10);
 
 /// How often a config reload checks whether a starting server is ready.
 pub(crate) const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -135,40 +131,40 @@ pub(crate) const COMMANDS_RUNNING_MAX: usize = 16;
 pub(crate) const ACTION_RESULTS_KEPT: usize = 32;
 
 /// Maximum bytes that an SSH login may print before Leaseward's own output.
-pub const LOGIN_OUTPUT_BYTES_MAX: usize = 64 << 10;
+pub(crate) const LOGIN_OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Timeout for the remote agent's first output, including the SSH login.
-pub const SENTINEL_WITHIN: Duration = Duration::from_secs(20);
+pub(crate) const SENTINEL_WITHIN: Duration = Duration::from_secs(20);
 
 /// Maximum payload of a tunnel frame, in bytes. Small, so that renewals do not queue behind long frames.
-pub const TUNNEL_FRAME_BYTES_MAX: usize = 16 << 10;
+pub(crate) const TUNNEL_FRAME_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum frames queued for SSH. With [`TUNNEL_FRAME_BYTES_MAX`], this bounds the data ahead of a renewal.
-pub const FRAMES_TO_SSH_MAX: usize = 8;
+pub(crate) const FRAMES_TO_SSH_MAX: usize = 8;
 
 /// Flow control window of a tunnelled connection, in bytes.
-pub const WINDOW_BYTES: usize = 256 << 10;
+pub(crate) const WINDOW_BYTES: usize = 256 << 10;
 
 /// Maximum connections in one SSH tunnel. An agent uses five.
-pub const TUNNEL_CONNECTIONS_MAX: usize = 64;
+pub(crate) const TUNNEL_CONNECTIONS_MAX: usize = 64;
 
 /// Heartbeat interval of an SSH tunnel.
-pub const PING_EVERY: Duration = Duration::from_millis(300);
+pub(crate) const PING_EVERY: Duration = Duration::from_millis(300);
 
 /// How long the local end waits for data before it closes an SSH tunnel.
-pub const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum and maximum delay before reconnecting over SSH. Both are short, because the session's TTL keeps running.
-pub const SSH_RECONNECT_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+pub(crate) const SSH_RECONNECT_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// Maximum output of a control script, in bytes.
-pub const CONTROL_OUTPUT_BYTES_MAX: usize = 64 << 10;
+pub(crate) const CONTROL_OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum concurrent control script calls per machine. sshd refuses connections beyond ten pending logins.
-pub const CONTROL_CALLS_MAX: usize = 6;
+pub(crate) const CONTROL_CALLS_MAX: usize = 6;
 
 /// Delay before also connecting to the next node, in case the first one has lost power.
-pub const CONNECT_STAGGER: Duration = Duration::from_millis(100);
+pub(crate) const CONNECT_STAGGER: Duration = Duration::from_millis(100);
 
 /// After the first node responds, how long a new client waits to learn the cluster of its other addresses.
 pub const COMPARE_CLUSTERS_WITHIN: Duration = Duration::from_millis(250);
@@ -181,145 +177,145 @@ pub(crate) const DETOUR_FOR: Duration = Duration::from_secs(15);
 pub(crate) const SHARED_BYTES_MAX: usize = 16 << 10;
 
 /// How often a member reports its certificate and asks for the cluster's TLS policy.
-pub const CHECK_IN_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const CHECK_IN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long an enrolment retries while the cluster is unreachable or has no leader.
-pub const ENROL_WITHIN: Duration = Duration::from_secs(10);
+pub(crate) const ENROL_WITHIN: Duration = Duration::from_secs(10);
 
 /// The shortest interval between two writes to the audit log.
-pub const AUDIT_WRITE_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const AUDIT_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval between probes of an unresponsive voter. Other voters serve requests meanwhile.
-pub const UNRESPONSIVE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const UNRESPONSIVE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Minimum rate, in bytes per second, at which a response counts as progressing. Heartbeats alone are far below it.
-pub const PROGRESS_BYTES_MIN: u64 = 2 << 10;
+pub(crate) const PROGRESS_BYTES_MIN: u64 = 2 << 10;
 
 /// Timeout of a response that is progressing. Allows for all of a member's requests at 100 kbit/s.
-pub const PROGRESSING_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+pub(crate) const PROGRESSING_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// How long a voter counts as slow after a slow response. It is tried after the others, and no transfer is abandoned in
 /// its favour.
-pub const SLOW_FOR: Duration = Duration::from_secs(120);
+pub(crate) const SLOW_FOR: Duration = Duration::from_secs(120);
 
 /// How long a voter is tried last after it returned corrupt or unrequested blobs. It may have been repaired by then.
-pub const REFUSED_FOR: Duration = Duration::from_secs(60);
+pub(crate) const REFUSED_FOR: Duration = Duration::from_secs(60);
 
 /// Maximum concurrent blob transfers, so that processing overlaps with network time.
-pub const CONCURRENT_TRANSFERS_MAX: usize = 4;
+pub(crate) const CONCURRENT_TRANSFERS_MAX: usize = 4;
 
 /// Bytes sent to a voter between durability checks. Each check waits for its disk, and must fit in the peer timeout.
-pub const PROVEN_BYTES: usize = 256 << 20;
+pub(crate) const PROVEN_BYTES: usize = 256 << 20;
 
 /// Maximum blobs forwarded to a voter between disk syncs: at most 128 MiB, which is below [`PROVEN_BYTES`].
-pub const FORWARDED_AT_ONCE: usize = 512;
+pub(crate) const FORWARDED_AT_ONCE: usize = 512;
 
 /// Maximum blobs queued for forwarding to one voter (4 MiB of digests). The rest are sent before the commit.
-pub const FORWARDED_WAITING_MAX: usize = 128 << 10;
+pub(crate) const FORWARDED_WAITING_MAX: usize = 128 << 10;
 
 /// A pushing voter counts as gone if it has no pending request and sends less than [`SENDER_BYTES_MIN`] in this time.
 /// The receiver then fetches the blobs itself.
-pub const SENDER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const SENDER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Minimum bytes per [`SENDER_IDLE_TIMEOUT`] from an active sender. Heartbeats alone are far below it.
-pub const SENDER_BYTES_MIN: u64 = 4 << 10;
+pub(crate) const SENDER_BYTES_MIN: u64 = 4 << 10;
 
 /// How long to wait for blobs in transit when none arrives. Equals a member's timeout for a few megabytes.
-pub const ARRIVAL_STALLED_MAX: Duration = Duration::from_secs(20);
+pub(crate) const ARRIVAL_STALLED_MAX: Duration = Duration::from_secs(20);
 
 /// How long a push waits for blobs that the receiver has already requested elsewhere: one response at 8 Mbit/s. Kept
 /// short because the quorum may need that voter, and a publisher waits only 10 s.
-pub const PUSH_WAIT_MAX: Duration = Duration::from_secs(4);
+pub(crate) const PUSH_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// How long a commit without a quorum waits for earlier transfers to a voter that it may need.
-pub const QUORUM_WITHOUT_SLOW_WITHIN: Duration = Duration::from_secs(2);
+pub(crate) const QUORUM_WITHOUT_SLOW_WITHIN: Duration = Duration::from_secs(2);
 
 /// Polling interval while waiting for blobs in transit.
-pub const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a member waits for the local voter to request missing blobs. Enough unless the voter is fetching older
 /// versions.
-pub const VOTER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const VOTER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum parsed manifests in a voter's cache.
-pub const RECENT_KEPT: usize = 8;
+pub(crate) const RECENT_KEPT: usize = 8;
 
 /// Maximum paths in cached manifests, excluding the two most recently used. On the order of 10 MB.
-pub const RECENT_ENTRIES_MAX: usize = 35_000;
+pub(crate) const RECENT_ENTRIES_MAX: usize = 35_000;
 
 /// Delay before a voter applies small deltas. They are safe in its log, so members go first. A request for a missing
 /// blob ends the delay.
-pub const DELTA_APPLY_DELAY: Duration = Duration::from_millis(200);
+pub(crate) const DELTA_APPLY_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum extension of [`DELTA_APPLY_DELAY`] while a member has yet to apply the version. Less than [`HELD_WITHIN`].
-pub const DELTA_APPLY_DELAY_MAX: Duration = Duration::from_secs(1);
+pub(crate) const DELTA_APPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Timeout for content to be built from a committed delta, which normally takes milliseconds.
-pub const DELTA_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const DELTA_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum uncompressed bytes that an inline delta adds and removes, so that it applies within [`DELTA_APPLY_TIMEOUT`]. A
 /// quorum builds larger changes before the commit.
-pub const INLINE_DELTA_BYTES_MAX: u64 = 128 << 20;
+pub(crate) const INLINE_DELTA_BYTES_MAX: u64 = 128 << 20;
 
 /// Timeout of a request for a delta. Whole blobs are fetched after it.
-pub const DELTA_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const DELTA_WITHIN: Duration = Duration::from_secs(5);
 
 /// Uncompressed bytes of delta output that are buffered before they are written as one pack.
-pub const DELTA_PACK_BYTES: usize = 8 << 20;
+pub(crate) const DELTA_PACK_BYTES: usize = 8 << 20;
 
 /// Polling interval while waiting for content to be built from a delta.
-pub const DELTA_POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const DELTA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Delay before syncing content built from committed deltas. Members on the same disk go first, and one sync covers
 /// several versions.
-pub const SETTLE_AFTER: Duration = Duration::from_millis(200);
+pub(crate) const SETTLE_AFTER: Duration = Duration::from_millis(200);
 
 /// How long a reduction of `keep_versions` waits for voters to build and sync the newest versions: several times the
 /// usual duration. The newest version is then replicated to a quorum.
-pub const HELD_WITHIN: Duration = Duration::from_secs(2);
+pub(crate) const HELD_WITHIN: Duration = Duration::from_secs(2);
 
 /// Polling interval during [`HELD_WITHIN`].
-pub const HELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const HELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a blob that was reported present is pinned against garbage collection. Meant to outlast any publish.
 pub const BLOB_PIN_DURATION: Duration = Duration::from_secs(3600);
 
 /// Interval between blob garbage collections. Each one reads the manifests of all versions.
-pub const COLLECT_INTERVAL: Duration = Duration::from_secs(600);
+pub(crate) const COLLECT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Maximum concurrent load balancer probes. Each takes milliseconds.
-pub const CHECKS_AT_ONCE: usize = 256;
+pub(crate) const CHECKS_AT_ONCE: usize = 256;
 
 /// How long the servers of a drained machine wait for client connections to close before they stop.
-pub const DRAINED_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const DRAINED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Time without a probe after which a load balancer counts as gone.
-pub const LOAD_BALANCER_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const LOAD_BALANCER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Consecutive failed HTTP probes after which a load balancer is assumed to stop sending traffic: HAProxy's `fall` and
 /// Kubernetes' `failureThreshold`.
-pub const PROBES_TO_FALL: u32 = 3;
+pub(crate) const PROBES_TO_FALL: u32 = 3;
 
 /// Consecutive successful HTTP probes after which traffic is assumed to resume: HAProxy's `rise`.
-pub const PROBES_TO_RISE: u32 = 2;
+pub(crate) const PROBES_TO_RISE: u32 = 2;
 
 /// Polling interval while a draining machine waits for client connections to close.
-pub const CONNECTIONS_POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const CONNECTIONS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum drain slots that a machine tries, at one log entry each, before it queues for all that it tried.
-pub const DRAIN_SLOTS_TRIED_MAX: u32 = 8;
+pub(crate) const DRAIN_SLOTS_TRIED_MAX: u32 = 8;
 
 /// Retry delay after a failed request for a drain slot.
-pub const DRAIN_SLOT_RETRY: Duration = Duration::from_millis(500);
+pub(crate) const DRAIN_SLOT_RETRY: Duration = Duration::from_millis(500);
 
 /// Lock delay of an expired drain slot. Load balancers still avoid a machine whose agent is stalled or restarting.
-pub const DRAIN_SLOT_LOCK_DELAY: Duration = Duration::from_secs(10);
+pub(crate) const DRAIN_SLOT_LOCK_DELAY: Duration = Duration::from_secs(10);
 
 /// Delay before a voter refetches a version that did not fit on its disk, unless free space grows.
-pub const FULL_FOR: Duration = Duration::from_secs(30);
+pub(crate) const FULL_FOR: Duration = Duration::from_secs(30);
 
 /// Growth in free bytes that triggers such a refetch. Free space always fluctuates on a shared disk.
-pub const FREE_SPACE_GROWTH_BYTES: u64 = 256 << 10;
+pub(crate) const FREE_SPACE_GROWTH_BYTES: u64 = 256 << 10;
 
 /// Retry delay for an undelivered report, since some failures are immediate.
 pub(crate) const REPORT_RESEND_AFTER: Duration = Duration::from_millis(250);

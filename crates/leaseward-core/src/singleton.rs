@@ -56,8 +56,8 @@ pub trait Singleton: Send + Sync + 'static {
     /// Return when [`Lease::lost`] completes; otherwise the future is dropped within the stop budget, or 4 s into a
     /// shutdown. Blocking code and spawned tasks cannot be stopped that way, so only the fencing token protects them.
     ///
-    /// After a return, an error or a panic, the next waiter takes over, and this program queues again after
-    /// [`RESTART_BACKOFF`]. Errors and panics are logged.
+    /// After a return, an error or a panic, the next waiter takes over, and this program queues again after a delay that
+    /// doubles from 100 ms to 10 s. Errors and panics are logged.
     fn run(&self, term: Lease) -> impl Future<Output = Result<(), BoxError>> + Send;
 }
 
@@ -105,7 +105,6 @@ impl LeaseRequest {
 }
 
 /// The delay between terms, which doubles while they are short.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct RestartBackoff(Duration);
 

@@ -21,7 +21,6 @@ pub(crate) mod agent;
 mod attempt;
 mod calendar;
 mod call;
-#[cfg_attr(not(feature = "server"), allow(unreachable_pub, reason = "`internal` exports its items"))]
 pub(crate) mod dialect;
 mod handlers;
 #[cfg(feature = "server")]
@@ -150,7 +149,7 @@ impl TimerRequest {
     }
 
     /// Sets the TTL of this worker's session: how long the cluster waits before a dead worker's attempt counts as lost.
-    /// Default: [`TTL`].
+    /// Default: 3 s.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self

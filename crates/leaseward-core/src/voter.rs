@@ -1,11 +1,10 @@
 //! A cluster node: a Raft replica, its content store, and the leader loop of each capability.
 
 mod audit_log;
-pub mod backup;
+pub(crate) mod backup;
 pub(crate) mod embedded;
 mod log_filter;
-#[doc(hidden)]
-pub mod security;
+pub(crate) mod security;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,10 +20,6 @@ use tokio::sync::watch;
 
 use crate::capabilities;
 use crate::content::QuorumContent;
-#[doc(hidden)]
-pub use crate::content::shared::download_all;
-#[doc(hidden)]
-pub use crate::content::shared::upload_all;
 use crate::error::{Error, Result};
 use crate::leader::LeaderContext;
 use crate::limits::BLOB_PIN_DURATION;

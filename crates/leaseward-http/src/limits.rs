@@ -119,7 +119,7 @@ pub const LOG_LINES_DEFAULT: u32 = 200;
 pub const CONNECTIONS_MAX: usize = 16_384;
 
 /// The default lifetime of a join token.
-pub const JOIN_TOKEN_TTL: Duration = leaseward_core::voter::security::JOIN_TOKEN_TTL;
+pub const JOIN_TOKEN_TTL: Duration = leaseward_core::internal::JOIN_TOKEN_TTL;
 
 /// How long a stopping server waits for requests in progress. Event streams never finish by themselves.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);

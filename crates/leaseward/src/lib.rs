@@ -101,19 +101,20 @@
 //! | Read, write and watch keys | [`Cluster::kv`] |
 //! | Find out who holds a lease | [`Cluster::holder`], [`Cluster::watch_holder`] |
 //! | Publish a config set, or keep one on disk | [`Cluster::publish`], [`Cluster::sync`] |
-//! | Back up and restore an embedded cluster | [`Backups`], [`Builder::restore`] |
+//! | Back up and restore an embedded cluster | [`Backups`], [`Builder::restore`], [`backup`] |
 //! | Test your program's failover | [`testing`] |
 //! | Supervise servers and sync config sets on a machine | [`host`], [`Agent`] |
 //! | Serve the HTTP API and the console | [`http::serve`] |
 //! | Serve etcd's clients | [`etcd::serve`] |
-//! | Send a command that has no method of its own | [`client::Client`], [`types`] |
+//! | Define a server, or a config set's policy | [`client::Client::write`], [`types::state`] |
 //! | Answer load balancer health checks | [`agent::readiness`] |
 //!
-//! The other `leaseward-*` crates are the implementation. Paths of earlier releases that these pages do not show still
-//! work, and [`leaseward_core`] documents them.
+//! # Stability
+//!
+//! The public API is what these pages show, and [`leaseward_core`] offers it under the same paths. The other
+//! `leaseward-*` crates are internal, and can change in any release.
 
 pub mod etcd;
-mod legacy;
 
 #[doc(inline)]
 pub use leaseward_core::{
@@ -121,59 +122,8 @@ pub use leaseward_core::{
     ConfigWatch, Database, DatabaseError, Error, FencingToken, Holder, HolderWatch, KeyChange, KeyValue, KeyWatch, Kv,
     Lease, LeaseLost, LeaseName, LeaseRequest, LostReason, MachineName, Misfire, Node, PublishRequest, Result, Role,
     ServerName, ServiceName, SetName, SetSync, Singleton, SingletonHandle, SyncRequest, TimerHandle, TimerName,
-    TimerRequest, TimerRun, host, testing, timer,
+    TimerRequest, TimerRun, agent, backup, client, host, testing, timer, types,
 };
-#[doc(hidden)]
-pub use legacy::*;
-
-/// Unstable items for the daemon.
-#[doc(hidden)]
-pub mod internal {
-    pub use leaseward_core::internal::{
-        AddressBook, Admission, BackupSchedule, Checked, OwnNode, Progress, SealCa, append_ca, examine, finish_init,
-        kept_ca, lockout_repair, pin_conflict, read_id, recover_in_place, rehearse, restore_with, retire_certificate,
-        saved_machine_name, try_certificate,
-    };
-}
-
-pub mod agent {
-    //! Control of a running [agent](crate::Agent). Start one as [`host`](crate::host) describes.
-
-    #[doc(hidden)]
-    pub use leaseward_core::agent::{Agent, AgentConfig, outage, simulated};
-    #[doc(inline)]
-    pub use leaseward_core::agent::{AgentHandle, readiness};
-}
-
-pub mod client {
-    //! The peer protocol client behind a [`Cluster`](crate::Cluster), and the renewal of sessions.
-
-    #[doc(inline)]
-    pub use leaseward_core::client::{Client, clock, keepalive};
-    #[doc(hidden)]
-    pub use leaseward_core::client::{balance, enrolment, lease};
-}
-
-pub mod types {
-    //! The types of other crates that appear in this crate's signatures, so that a program needs no other dependency
-    //! than Tokio and serde. The types inside them are under [`state`], [`raft`], [`sync`] and [`node`].
-
-    #[doc(inline)]
-    pub use leaseward_core::types::{
-        BadName, BoxedFuture, Filler, Generation, Key, Keys, Refusal, Revision, SessionId, UnixMillis,
-    };
-    // Only the low-level API needs these, so the docs link to their own crates.
-    #[doc(no_inline)]
-    pub use leaseward_core::types::{
-        Adopted, CallError, ClientTls, Command, Committed, Connector, Digest, MachineView, NodeStatus, NotCommitted,
-        Renewal, Renewed, Reply, RpcRequest, RpcResponse, Secret, TlsError, Transport, node, raft, state, sync,
-    };
-    #[doc(hidden)]
-    pub use leaseward_core::types::{
-        BlobStore, EncodedManifest, InlineDelta, Invitation, Issued, MachineRole, Replica, Settings, Start,
-        StartOptions, Timing, Tls, TlsFiles,
-    };
-}
 
 pub mod http {
     //! The HTTP API and the web console of an embedded node.
@@ -188,8 +138,6 @@ pub mod http {
     //! # Ok(()) }
     //! ```
 
-    #[doc(no_inline)]
-    pub use leaseward_http::model;
     #[doc(inline)]
     pub use leaseward_http::{HttpServer, serve_embedded as serve};
 }

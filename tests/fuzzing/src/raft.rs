@@ -83,7 +83,8 @@ pub(crate) fn backups(bytes: &[u8]) -> bool {
     // Few mutations survive decompression and the digest, so the input is also wrapped in both.
     let mut packed = zstd::encode_all(bytes, 1).expect("memory compresses");
     packed.extend(leaseward_sync::digest_of(&packed).0);
-    let is_valid = |bytes: &[u8]| with_temp_file(bytes, |_, file| leaseward::voter::backup::verify(file).is_ok());
+    let is_valid =
+        |bytes: &[u8]| with_temp_file(bytes, |_, file| leaseward_core::internal::backup::verify(file).is_ok());
     is_valid(bytes) | is_valid(&packed)
 }
 

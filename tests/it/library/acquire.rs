@@ -109,7 +109,7 @@ mod timed {
                     waiting.await.unwrap_err();
                 } else {
                     cancel.cancel();
-                    let ended = timeout(leaseward::limits::WRITE_WITHIN * 3 / 4, waiting).await;
+                    let ended = timeout(leaseward_core::internal::limits::WRITE_WITHIN * 3 / 4, waiting).await;
                     assert_matches!(ended, Ok(Ok(Err(Error::NotGranted))));
                 }
                 relay.set(Source::Client, Link::Open);
@@ -143,12 +143,13 @@ mod timed {
 
     #[tokio::test]
     async fn waiter_polls_a_node_of_an_earlier_level() {
-        use leaseward::types::{Settings, Start};
+        use leaseward::types::Settings;
+        use leaseward_raft::Start;
 
         let (dir, listen) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], free_port()).into());
         let mut settings = Settings::new("n1", dir.path(), listen);
         settings.feature_level = 18;
-        let voter = leaseward::voter::Voter::start(settings, Start::Bootstrap).await.unwrap();
+        let voter = leaseward_core::internal::Voter::start(settings, Start::Bootstrap).await.unwrap();
         voter.replica().ready().await;
         let timer = Cluster::connect(&listen.to_string()).await.unwrap().timer("job");
         assert_eq!(timer.trigger().await.unwrap_err().code(), "LW0107");

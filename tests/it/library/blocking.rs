@@ -6,9 +6,9 @@ mod timed {
     use std::thread::{JoinHandle, sleep};
     use std::time::Duration;
 
-    use leaseward::limits::TTL;
     use leaseward::timer::{HistoryEntry, Outcome};
     use leaseward::{Cluster, LostReason, TimerRequest};
+    use leaseward_core::internal::limits::TTL;
     use leaseward_tests::{WAIT_MAX, eventually};
 
     use crate::library::{HOUR, embedded, with_timeout};

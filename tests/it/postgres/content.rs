@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::Cluster;
-use leaseward::types::{Settings, Start, StartOptions};
-use leaseward::voter::{Voter, download_all, upload_all};
-use leaseward_raft::Database;
+use leaseward::types::Settings;
+use leaseward_core::internal::{Voter, download_all, upload_all};
 use leaseward_raft::postgres::{BULK_WITHIN, Reign, Tables};
+use leaseward_raft::{Database, Start, StartOptions};
 use leaseward_state::config::Digest;
 use leaseward_sync::{BlobStore, digest_of};
 use leaseward_tests::postgres::Postgres;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leaseward::readiness::Readiness;
+use leaseward::agent::readiness::Readiness;
 
 use super::Machines;
 

@@ -90,7 +90,7 @@ impl Replicas {
 
     /// Returns a new cluster with the data directories on a real disk, or `None` without root or the programs.
     pub async fn on_disk(recipe: Recipe) -> Option<Self> {
-        let site = Machines::start(&[recipe.program, "nft"], leaseward::limits::TTL).await?;
+        let site = Machines::start(&[recipe.program, "nft"], leaseward_core::internal::limits::TTL).await?;
         for machine in MACHINES {
             site.run(machine, "mount --bind $(mktemp -dp .) /srv; chmod 755 /srv").expect("mounted");
         }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use leaseward::limits::COMPARE_CLUSTERS_WITHIN;
+use leaseward_core::internal::limits::COMPARE_CLUSTERS_WITHIN;
 use leaseward_raft::storage::cluster_id::{ClusterId, ClusterRelation};
 use leaseward_state::Code;
 use tokio::time::{Instant, timeout_at};

@@ -14,7 +14,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward::internal::OwnNode;
+use leaseward_core::internal::OwnNode;
 use leaseward_os::{TaskSet, spawn};
 use leaseward_raft::Backend;
 use leaseward_raft::net::{ADDRESSES_FILE, keep_addresses_in};

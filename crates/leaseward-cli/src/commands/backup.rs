@@ -12,9 +12,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward::internal::{Checked, Progress, append_ca, examine, recover_in_place, rehearse, restore_with};
-use leaseward::voter::backup::{
-    BackupError, Contents, Restored, {self},
+use leaseward::backup::BackupError;
+use leaseward_core::internal::backup::{
+    self, Checked, Contents, Progress, Restored, append_ca, examine, recover_in_place, rehearse, restore_with,
 };
 use leaseward_http::internal::BackupSurvey;
 use leaseward_http::model::Time;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use leaseward::voter::backup::{BackupError, KeptState, OfflineLeasing};
+use leaseward::backup::{BackupError, KeptState, OfflineLeasing};
 use leaseward_http::model::Time;
 use leaseward_raft::tls::Tls;
 use leaseward_raft::{Backend, Database};

@@ -12,7 +12,8 @@ use std::process::ExitCode;
 use std::task::Poll;
 use std::time::Duration;
 
-use leaseward::{Cluster, Error, Lease, LeaseName, LeaseRequest, RestartBackoff};
+use leaseward::{Cluster, Error, Lease, LeaseName, LeaseRequest};
+use leaseward_core::internal::RestartBackoff;
 use leaseward_machine::internal::{SpawnError, spawn_guarded};
 use leaseward_machine::{BootInstant, GuardOrder, Guarded, fence};
 use leaseward_state::Code;

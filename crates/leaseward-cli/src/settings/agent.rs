@@ -6,9 +6,8 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use leaseward::agent::AgentConfig;
 use leaseward::agent::readiness::Readiness;
-use leaseward::{MachineName, SetName};
+use leaseward::{AgentConfig, MachineName, SetName};
 use leaseward_raft::net::last_known;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, Keys};

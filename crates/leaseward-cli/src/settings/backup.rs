@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward::internal::{BackupSchedule, SealCa};
+use leaseward_core::internal::backup::{BackupSchedule, SealCa};
 use leaseward_http::model::number;
 use leaseward_state::Code;
 use serde::Deserialize;

@@ -10,8 +10,9 @@ use leaseward_machine::internal::DURABLE_LINK;
 use leaseward_raft::runtime::private::{reclaim_lock, restrict_dir};
 use leaseward_state::Code;
 
-use super::{AgentConfig, failed};
+use super::failed;
 use crate::error::Result;
+use crate::machine::AgentConfig;
 
 pub(super) fn prepare(config: &AgentConfig) -> Result<()> {
     let cannot =

@@ -78,7 +78,6 @@ pub fn content(client: &Client) -> Box<dyn Source> {
 }
 
 /// As [`Keeper::start`], without the frequent checks of the wall clock, which send nothing to the voters.
-#[doc(hidden)]
 #[must_use]
 pub fn keeper(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keeper {
     Keeper::start_with(KeeperOptions { clock_check: ttl, ..KeeperOptions::default() }, client, session, ttl, sent)

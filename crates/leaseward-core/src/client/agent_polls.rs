@@ -27,6 +27,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`] if the node is unreachable or rejects the request.
+    #[doc(hidden)]
     pub async fn view(&self, machine: &MachineName, known: Revision) -> Result<MachineView, CallError> {
         match self.poll_orders(&RpcRequest::View { machine: machine.clone(), known }).await? {
             RpcResponse::View(view) => Ok(*view),

@@ -73,7 +73,7 @@ pub struct Validity {
 
 impl Validity {
     /// Returns the validity given by an acknowledged renewal that was *sent* at `sent`. It ends at
-    /// `sent + ttl·(1-r)/(1+r)`, where `r` is [`crate::limits::CLOCK_RATE_ERROR`] (rule R1).
+    /// `sent + ttl·(1-r)/(1+r)`, where `r` is 0.1%, the most by which two clocks' rates differ (rule R1).
     #[must_use]
     pub fn from_send(sent: Moment, ttl: Duration) -> Self {
         let r = if broken(Rule::R1Margin) { 0.0 } else { crate::limits::CLOCK_RATE_ERROR };

@@ -42,9 +42,6 @@ pub struct SessionStatus {
     pub renewals: u64,
 }
 
-#[doc(hidden)]
-pub use SessionStatus as Standing;
-
 impl SessionStatus {
     /// Returns the status of a session that was opened or last renewed by a request sent at `sent`.
     pub(super) fn opened(sent: Moment, ttl: Duration, now: &Moment) -> Self {

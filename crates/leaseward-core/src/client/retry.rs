@@ -26,6 +26,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unknown`] if the request changes the cluster and may have been applied. Otherwise
     /// [`Error::Unavailable`] on timeout, or [`Error::Failed`] if a node rejects the request.
+    #[doc(hidden)]
     pub async fn ask(&self, request: &RpcRequest, time_limit: Duration) -> Result<RpcResponse> {
         let deadline = Instant::now() + time_limit.min(crate::limits::TIMEOUT_MAX);
         let is_change = matches!(request, RpcRequest::Propose(_) | RpcRequest::Members(_) | RpcRequest::Join { .. });
@@ -73,7 +74,7 @@ impl Client {
         Err(if maybe_applied { Error::Unknown } else { error })
     }
 
-    /// Commits a command and returns its reply. Retries for up to [`WRITE_WITHIN`]; the command is applied at most once
+    /// Commits a command and returns its reply. Retries for up to 10 s; the command is applied at most once
     /// per call.
     ///
     /// # Errors
@@ -152,6 +153,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::ask`], with a timeout of 3 s.
+    #[doc(hidden)]
     pub async fn status(&self) -> Result<NodeStatus> {
         match self.ask(&RpcRequest::Status, ATTEMPT * 2).await? {
             RpcResponse::Status(status) => Ok(*status),
@@ -163,7 +165,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Failed`] with `LW0801` if no node has the blob, or the last connection error if there was one.
-    pub async fn blob(&self, digest: Digest) -> Result<Vec<u8>> {
+    pub(crate) async fn blob(&self, digest: Digest) -> Result<Vec<u8>> {
         let mut last = Error::Failed {
             code: Code::ContentMissing.into(),
             why: format!("no node has blob {:.12}", digest.to_string()),

@@ -54,7 +54,7 @@ impl Cluster {
     /// If no retained version is usable, [`Error::Config`] with:
     /// - `LW0101` if the path is invalid or the extension is unsupported.
     /// - `LW0404` if the set or file does not exist, or no version has finished rolling out.
-    /// - `LW0808` if the file exceeds [`crate::limits::CONFIG_FILE_BYTES_MAX`].
+    /// - `LW0808` if the file exceeds 4 MiB.
     /// - `LW0814` if the set uses templates or a key.
     /// - `LW0815` if the file does not parse or is not a regular file.
     ///

@@ -28,7 +28,8 @@ impl Cluster {
     /// no quorum and may be stale. Cancel safe.
     ///
     /// # Errors
-    /// As [`Client::status`](crate::client::Client::status).
+    /// [`Error::Unavailable`](crate::Error::Unavailable) if no node responds in time, or
+    /// [`Error::Failed`](crate::Error::Failed) if a node rejects the request.
     pub async fn nodes(&self) -> Result<Vec<Node>> {
         let status = self.client.status().await?;
         let nodes = status.membership.nodes.into_iter().map(|(id, node)| Node {
@@ -56,7 +57,7 @@ impl Cluster {
     /// [`Error::Failed`] with `LW0404` if there is no such node, `LW0413` while its machine runs servers, `LW0609`
     /// during another membership change, or `LW0610` if the cluster would lose its quorum. In a cluster with access
     /// tokens, only an embedded node with TLS may call this. Otherwise as
-    /// [`Client::ask`](crate::client::Client::ask).
+    /// [`Client::write`](crate::client::Client::write).
     pub async fn remove_node(&self, name: &str) -> Result<()> {
         let unknown = || Error::Failed { code: Code::NotFound.into(), why: format!("there is no node named {name}") };
         let node = self.nodes().await?.into_iter().find(|node| node.name == name).ok_or_else(unknown)?;

@@ -85,7 +85,7 @@ impl SyncRequest {
     /// # Errors
     /// - `LW0404` if the set does not exist, or no version has finished rolling out.
     /// - `LW0814` if the set uses templates and the program has not called [`crate::host::run_helper`].
-    /// - Otherwise as [`SetSync::changed`], or as [`Client::ask`] if the cluster does not respond.
+    /// - Otherwise as [`SetSync::changed`], or as [`Cluster::nodes`](crate::Cluster::nodes) if the cluster does not respond.
     pub async fn start(self) -> Result<SetSync> {
         let follower = FileFollower::new(self.client.clone(), self.set.clone(), ALL_FILES.into());
         let (view, _) = first(&follower, &self.set).await?;

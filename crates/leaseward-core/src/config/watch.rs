@@ -54,7 +54,7 @@ impl<T> Clone for ConfigVersion<T> {
 /// A watch of one config file, from [`crate::Cluster::config`].
 ///
 /// The program appears in `leaseward config monitor` under a session that is renewed in the background. The entry
-/// disappears when the watch is dropped, or [`crate::limits::PROGRAM_TTL`] after the program dies.
+/// disappears when the watch is dropped, or 10 s after the program dies.
 pub struct ConfigWatch<T> {
     newest: Prefetcher,
     format: Format,

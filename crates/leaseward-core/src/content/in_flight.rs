@@ -32,7 +32,7 @@ use crate::limits::{
     VOTER_REQUEST_TIMEOUT,
 };
 
-/// A voter's blob store and its incoming transfers, from [`crate::QuorumContent::arrivals`]. Clones share state.
+/// A voter's blob store and its incoming transfers. Clones share state.
 #[derive(Clone)]
 pub struct Arrivals {
     store: Arc<BlobStore>,

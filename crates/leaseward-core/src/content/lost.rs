@@ -53,7 +53,6 @@ impl LostVersions {
 
 impl QuorumContent {
     /// Returns the retained versions whose content is lost, by set and number.
-    #[doc(hidden)]
     #[must_use]
     pub fn lost_versions(&self) -> Vec<(SetName, u64)> {
         self.lost.lock().keys().map(|(set, number, _)| (set.clone(), *number)).collect()

@@ -226,7 +226,7 @@ impl Readiness {
 
     /// Records the config sets assigned to this machine. A removed set must still end its own drain, since it may be
     /// reloading.
-    pub fn has<'a>(&self, sets: impl Iterator<Item = &'a SetName>) {
+    pub(crate) fn has<'a>(&self, sets: impl Iterator<Item = &'a SetName>) {
         let assigned: BTreeSet<SetName> = sets.cloned().collect();
         let mut state = self.now();
         let added = state.added.clone();

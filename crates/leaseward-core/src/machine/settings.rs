@@ -36,8 +36,7 @@ pub struct AgentConfig {
     pub shim_arguments: Vec<OsString>,
     /// Whether shims use real-time priority where permitted. Default: `true`.
     pub real_time: bool,
-    /// The session's TTL. If the machine dies, its servers fail over after this time plus a grace period. Default:
-    /// [`TTL`].
+    /// The session's TTL. If the machine dies, its servers fail over after this time plus a grace period. Default: 3 s.
     pub ttl: Duration,
     /// Labels for placement.
     pub labels: BTreeMap<String, String>,
@@ -58,7 +57,8 @@ pub struct AgentConfig {
     pub address: String,
     /// Keys that decrypt config sets on this machine.
     pub keys: Keys,
-    /// The template renderer; see [`MemberConfig::filler`](leaseward_sync::member::MemberConfig::filler).
+    /// The program that renders templates. With `None`, they are rendered in the agent's process, where a template
+    /// can exhaust memory or cause an abort.
     pub filler: Option<Filler>,
     /// The readiness state reported to load balancers.
     pub readiness: Arc<Readiness>,

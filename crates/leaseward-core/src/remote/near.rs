@@ -71,19 +71,11 @@ impl Dial for Voters {
     }
 }
 
-#[doc(hidden)]
-pub use SshTunnel as Carried;
-
 impl SshTunnel {
     /// Keeps the tunnel open until `stop` is cancelled. Logs failures and reconnects with backoff. `client` only
-    /// supplies the voters' addresses.
-    pub async fn run(self, client: Client, transport: Transport, stop: CancellationToken) {
-        self.run_with(client, transport.into(), stop).await;
-    }
-
-    /// As [`SshTunnel::run`], with the remote machine's credentials. TLS ends here, and ssh protects the rest of the
-    /// way.
-    pub async fn run_with(self, client: Client, connector: Connector, stop: CancellationToken) {
+    /// supplies the voters' addresses, and `connector` has the remote machine's credentials. TLS ends here, and ssh
+    /// protects the rest of the way.
+    pub async fn run(self, client: Client, connector: Connector, stop: CancellationToken) {
         let mut backoff = Backoff::new(SSH_RECONNECT_DELAY.0, SSH_RECONNECT_DELAY.1);
         let mut last = String::new();
         loop {

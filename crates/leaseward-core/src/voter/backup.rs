@@ -1,7 +1,7 @@
 //! Backup and restore of a cluster's state and config content, as a single file.
 //!
-//! Create a backup with [`crate::QuorumContent::backup`], check it with [`verify`] and restore it with [`restore()`].
-//! After the loss of a majority, [`recover()`] works from a surviving node's data directory instead.
+//! Create a backup with `QuorumContent::backup`, check it with [`verify`] and restore it with [`restore::restore`].
+//! After the loss of a majority, [`recover::recover`] works from a surviving node's data directory instead.
 //! [`OfflineLeasing`] recovers a leasing database, and converts between the backends.
 //!
 //! Invariants:
@@ -26,12 +26,12 @@ pub(crate) mod restore;
 pub(crate) mod schedule;
 mod write;
 
-pub use check::{Contents, inspect, verify};
+pub use check::{Contents, verify};
 pub use create::Backup;
-pub use format::{BackupError, Head};
+pub use format::BackupError;
 pub use leasing::{KeptState, OfflineLeasing};
-pub use recover::{Recovered, recover};
-pub use restore::{Restored, restore};
+pub use recover::Recovered;
+pub use restore::Restored;
 
 #[cfg(test)]
 mod tests;

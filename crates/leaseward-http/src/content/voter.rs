@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use axum::body::Bytes;
-use leaseward_core::{Error, MachineName, QuorumContent, SetName};
+use leaseward_core::internal::QuorumContent;
+use leaseward_core::{Error, MachineName, SetName};
 use leaseward_raft::BoxedFuture;
 use leaseward_state::Code;
 use leaseward_state::config::Digest;
@@ -28,7 +29,7 @@ fn optional<T>(read: Result<T, Error>) -> Result<Option<T>, ContentError> {
     }
 }
 
-fn to_backup(backup: leaseward_core::Result<leaseward_core::voter::backup::Backup>) -> Result<Backup, ContentError> {
+fn to_backup(backup: leaseward_core::Result<leaseward_core::internal::backup::Backup>) -> Result<Backup, ContentError> {
     backup
         .map(|backup| Backup { revision: backup.revision, pieces: backup.pieces })
         .map_err(|error| content_error(&error))

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use leaseward_core::voter::Voter;
-use leaseward_core::{Background, CancellationToken, Cluster, Code, Error, Result};
+use leaseward_core::internal::{Background, Voter};
+use leaseward_core::{CancellationToken, Cluster, Code, Error, Result};
 use leaseward_raft::BoxedFuture;
 use leaseward_raft::net::transport::Transport;
 use tokio::net::TcpListener;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leaseward_core::limits::TTL;
+use leaseward_core::internal::limits::TTL;
 use leaseward_failover::Obstacles;
 use leaseward_failover::plan::was_lost_with_most;
 use leaseward_state::event::RecordedEvent;

@@ -7,8 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_core::internal::{back_up, recover_in_place, rehearse};
-use leaseward_core::voter::backup::restore;
+use leaseward_core::internal::backup::{back_up, recover_in_place, rehearse, restore};
 use leaseward_raft::net::wire::RpcRequest;
 use leaseward_raft::runtime::simulation::SimDisk;
 use leaseward_raft::storage::store::MemoryStore;

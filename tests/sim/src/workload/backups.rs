@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_core::internal::{BackupSchedule, back_up};
-use leaseward_core::voter::backup::{Backup, verify};
+use leaseward_core::internal::backup::{Backup, BackupSchedule, back_up, verify};
 use leaseward_raft::Replica;
 use leaseward_state::UnixMillis;
 use tokio::sync::mpsc;

@@ -67,7 +67,7 @@ pub(super) struct Testbed {
 impl Testbed {
     /// Starts the cluster. Reports a skip and returns `None` if it cannot run here.
     pub(super) async fn start(recipe: Recipe) -> Option<Self> {
-        let site = Machines::start(&[recipe.program, "python3"], leaseward::limits::TTL).await?;
+        let site = Machines::start(&[recipe.program, "python3"], leaseward_core::internal::limits::TTL).await?;
         let disks = MACHINES.map(|machine| LoopDevice::attach(&site, &format!("{machine}.disk"), "3G", &[machine]));
         Some(Self { replicas: Replicas::new(site, recipe, WRITE_TIMEOUT), disks })
     }

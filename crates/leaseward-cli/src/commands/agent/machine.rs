@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use leaseward::agent::Agent;
-use leaseward::client::balance::Balancer;
-use leaseward::client::{Client, enrolment};
-use leaseward::internal::{AddressBook, OwnNode};
+use leaseward::Agent;
+use leaseward::client::Client;
+use leaseward_core::internal::balance::Balancer;
+use leaseward_core::internal::{AddressBook, OwnNode, enrolment};
 use leaseward_machine::Adopted;
 use leaseward_os::TaskSet;
 use leaseward_raft::net::connector::Connector;

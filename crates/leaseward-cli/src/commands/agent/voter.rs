@@ -11,7 +11,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward::internal::OwnNode;
+use leaseward_core::internal::OwnNode;
 use leaseward_os::{Backoff, TaskSet};
 use leaseward_raft::Replica;
 use leaseward_raft::storage::identity::Identity;

@@ -1,6 +1,6 @@
 //! Checks that this machine and its cluster accept each other, by connecting as its agent does.
 
-use leaseward::internal::{Admission, lockout_repair, pin_conflict, read_id, try_certificate};
+use leaseward_core::internal::{Admission, lockout_repair, pin_conflict, read_id, try_certificate};
 use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::tls::Tls;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use leaseward::agent::outage;
+use leaseward_core::internal::outage;
 use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_raft::LeasingStatus;
 

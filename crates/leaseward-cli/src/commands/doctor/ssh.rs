@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leaseward::remote::ssh::Ssh;
+use leaseward_core::internal::remote::ssh::Ssh;
 use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 
 /// Logs in to all destinations at once, each within `limit`.

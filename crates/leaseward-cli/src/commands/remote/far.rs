@@ -7,9 +7,9 @@
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use leaseward::agent::Agent;
-use leaseward::remote::MANAGER_LABEL;
-use leaseward::remote::far::Far;
+use leaseward::Agent;
+use leaseward_core::internal::remote::MANAGER_LABEL;
+use leaseward_core::internal::remote::far::Far;
 use leaseward_os::spawn;
 use leaseward_state::Code;
 use tokio::fs::File;

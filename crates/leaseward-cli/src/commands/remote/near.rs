@@ -4,12 +4,8 @@ use std::time::Duration;
 
 use leaseward::MachineName;
 use leaseward::client::Client;
-use leaseward::client::enrolment::{
-    Applicant, {self},
-};
-use leaseward::remote::control::{
-    ControlConfig, {self},
-};
+use leaseward_core::internal::enrolment::{self, Applicant};
+use leaseward_core::internal::remote::control::{self, ControlConfig};
 use leaseward_os::TaskSet;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
@@ -65,7 +61,7 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
             ManagedMachine::SshTunnel(ssh_tunnel) => {
                 info!(machine = %ssh_tunnel.machine, destination = ssh_tunnel.ssh.destination, "managing over SSH");
                 // Share the client, so that newly discovered voters are used. It serves only as an address list here.
-                tasks.spawn(ssh_tunnel.run_with(client, connector, stop));
+                tasks.spawn(ssh_tunnel.run(client, connector, stop));
             }
             ManagedMachine::Control(config) => {
                 info!(machine = %config.machine, destination = config.ssh.destination, "managing by control script");

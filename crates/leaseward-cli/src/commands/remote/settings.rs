@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward::MachineName;
-use leaseward::remote::control::ControlConfig;
-use leaseward::remote::near::SshTunnel;
-use leaseward::remote::ssh::Ssh;
+use leaseward_core::internal::remote::control::ControlConfig;
+use leaseward_core::internal::remote::near::SshTunnel;
+use leaseward_core::internal::remote::ssh::Ssh;
 use leaseward_raft::tls::TlsFiles;
 use leaseward_state::{Code, value};
 use serde::Deserialize;

@@ -5,8 +5,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use leaseward::internal::{finish_init, retire_certificate};
-use leaseward::voter::security::{Administrator, numbered};
+use leaseward_core::internal::{Administrator, finish_init, numbered, retire_certificate};
 use leaseward_os::spawn_blocking;
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_raft::replica::survivor::Survivor;
@@ -203,7 +202,7 @@ fn restored_ca(settings: &Settings, secret: &Path) -> Result<Signer, Diagnostic>
 /// Returns the CA whose key this machine has kept through a restore in place.
 fn retained_ca(settings: &Settings) -> Option<Signer> {
     let files = settings.node.data.join(AWAITS_INIT).exists().then(|| settings.tls_files())?;
-    leaseward::internal::kept_ca(&files)
+    leaseward_core::internal::kept_ca(&files)
 }
 
 fn is_beginning(settings: &Settings) -> bool {

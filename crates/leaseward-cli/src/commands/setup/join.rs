@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use leaseward::MachineName;
-use leaseward::client::enrolment::Applicant;
+use leaseward_core::internal::enrolment::Applicant;
 use leaseward_raft::net::connection::{CallError, Connection};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::wire::{Hello, Issued, PROTOCOL, Purpose, RpcRequest, RpcResponse};

@@ -4,7 +4,7 @@
 //! - The data moves aside only if its cluster has a leader without this node, and so has every committed write.
 //! - The settings name the cluster before that, so the emptied node cannot create one of its own.
 
-use leaseward::internal::{Admission, pin_conflict, read_id, try_certificate};
+use leaseward_core::internal::{Admission, pin_conflict, read_id, try_certificate};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_raft::storage::identity::Identity;

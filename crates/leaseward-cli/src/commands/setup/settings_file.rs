@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use leaseward::internal::read_id;
+use leaseward_core::internal::read_id;
 use leaseward_os::{Durability, Replacement};
 use leaseward_raft::replica::restore::check_finished;
 use leaseward_raft::storage::identity::{Identity, IdentityError};

@@ -51,7 +51,7 @@ pub fn verify(file: &Path) -> Result<Contents, BackupError> {
 ///
 /// # Errors
 /// As [`verify`].
-pub fn inspect(file: &Path) -> Result<(Contents, Vec<(SetName, u64)>), BackupError> {
+pub(super) fn inspect(file: &Path) -> Result<(Contents, Vec<(SetName, u64)>), BackupError> {
     let Checked { contents, state, .. } = examine(file)?;
     Ok((contents, state.omitted_versions().map(|(set, number)| (set.clone(), number)).collect()))
 }

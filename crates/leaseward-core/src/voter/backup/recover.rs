@@ -20,9 +20,10 @@ use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Code, Generation, SetName, State, UnixMillis};
 use leaseward_sync::BlobStore;
 
+use super::check::inspect;
 use super::restore::{Progress, Restore, Target, refused, spawn};
 use super::write::{Completion, ReadError, Sink, Source, write};
-use super::{BackupError, Restored, inspect};
+use super::{BackupError, Restored};
 use crate::content::apply_delta;
 
 /// The backup that a recovery leaves in the survivor's directory, next to the mark of its generation.
@@ -47,13 +48,13 @@ pub struct Recovered {
 /// Recovers from a lost majority. Reads the data directory `from` of a stopped node, and creates `to` for the first
 /// voter of a new generation. Leaves a backup, `recovery.lwb`, in `from`.
 ///
-/// See [`super::restore()`] for `min_wait` and `generation`.
+/// See [`super::restore::restore`] for `min_wait` and `generation`.
 ///
 /// # Errors
 /// [`BackupError`], with `LW0606` if the node is still running, and `LW0409` if another node may have a leader.
 ///
 /// # Cancel safety
-/// As [`super::restore()`].
+/// As [`super::restore::restore`].
 pub async fn recover(
     from: PathBuf,
     to: PathBuf,

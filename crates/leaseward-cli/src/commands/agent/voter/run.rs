@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward::voter::Voter;
+use leaseward_core::internal::Voter;
 use leaseward_etcd as etcd;
 use leaseward_http::Api;
 use leaseward_os::TaskSet;
