@@ -9,7 +9,7 @@
 //! - Each entry is one revision.
 //! - [`State::check_invariants`] holds after each entry.
 //!
-//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//! This crate is internal to `leaseward`: its interface can change in any release.
 
 pub mod access;
 pub mod apply;
