@@ -5,7 +5,7 @@
 //!
 //! Log filters match by prefix, so `leaseward_raft=debug` covers this crate.
 //!
-//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//! This crate is internal to `leaseward`: its interface can change in any release.
 
 #![cfg_attr(not(feature = "server"), allow(dead_code, reason = "the full build finds what no feature uses"))]
 
