@@ -7,7 +7,7 @@
 //! - A write that returns `Ok` is durable, also on the synchronous standbys. After an error its outcome is unknown.
 //! - No statement reads the database's clock.
 //!
-//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//! This crate is internal to `leaseward`: its interface can change in any release.
 
 /// In the simulation, returns the model's result instead of running the statement.
 macro_rules! modelled {
@@ -33,20 +33,19 @@ mod survey;
 mod tables;
 mod target;
 
-pub use self::database::Database;
-pub use self::error::DatabaseError;
-pub use self::head::{Head, Position, Reign};
-pub use self::log::Poll;
-pub use self::schema::SCHEMA_VERSION;
-pub use self::snapshot::PIECE_BYTES;
-pub use self::tables::{BULK_WITHIN, Tables};
-
-pub use database::{can_authenticate, certificate_expiry, exemption, inherited_options, keep_addresses_in, set_exempt};
+pub use database::{
+    Database, can_authenticate, certificate_expiry, exemption, inherited_options, keep_addresses_in, set_exempt,
+};
+pub use error::DatabaseError;
+pub use head::{Head, Position, Reign};
 pub use lock::is_head_locked;
+pub use log::Poll;
 #[cfg(feature = "simulation")]
 pub use model::{DatabaseModel, ModelRoute};
+pub use schema::SCHEMA_VERSION;
+pub use snapshot::PIECE_BYTES;
 pub use survey::survey;
-pub use tables::set_attempt_timeout;
+pub use tables::{BULK_WITHIN, Tables, set_attempt_timeout};
 pub use target::complete_url;
 #[cfg(feature = "fuzzing")]
 pub use target::fuzzing::{fuzz_connection_string, fuzz_database_certificate, fuzz_host_names, fuzz_pgpass};
