@@ -10,7 +10,7 @@
 //! The modules that clients need too are re-exported from `leaseward-raft-proto`. Only these two crates use openraft,
 //! sled and bincode. They neither run servers nor manage config files on members.
 //!
-//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//! This crate is internal to `leaseward`: its interface can change in any release.
 
 pub mod consensus;
 mod database;
@@ -22,23 +22,18 @@ pub mod settings;
 pub mod storage;
 mod timings;
 
+pub use consensus::benchmark::apply_encoded;
 pub use consensus::state_machine::Published;
-pub use leaseward_postgres::{self as postgres, Database, DatabaseError};
+pub use database::exemption::inherit_exemption;
+pub use hosting::Hosting;
+pub use leaseward_postgres as postgres;
+pub use leaseward_postgres::{Database, DatabaseError};
 #[doc(inline)]
 pub use leaseward_raft_proto::{codec, net, rules, runtime, stored, tls, types};
 pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
 pub use replica::forward::Internal;
-pub use replica::leasing::LeasingStatus;
-pub use replica::{Replica, Start, StartError, StartOptions};
-pub use runtime::BoxedFuture;
-pub use settings::{Settings, Timing};
-pub use storage::identity::Backend;
-pub use types::{NodeId, NodeInfo, VotingEligibility};
-
-pub use consensus::benchmark::apply_encoded;
-pub use database::exemption::inherit_exemption;
-pub use hosting::Hosting;
 pub use replica::health::marker::{former_peers, save_former_peers, successor_in};
+pub use replica::leasing::LeasingStatus;
 pub use replica::membership::founding::{Listed, check_no_cluster, probe_listed};
 pub use replica::membership::readiness::NotReadyReason;
 pub use replica::membership::sites::Site;
@@ -47,7 +42,11 @@ pub use replica::restore::unfinished::{AWAITS_INIT, OldNode};
 pub use replica::stats::{bulk_bytes_sent, network_allowance, set_renewal_gap, set_unreachable};
 pub use replica::survivor::peers_of;
 pub use replica::unopened::refuse_peers;
-pub use replica::{check_ready, exclusion, hosting_of};
+pub use replica::{Replica, Start, StartError, StartOptions, check_ready, exclusion, hosting_of};
+pub use runtime::BoxedFuture;
+pub use settings::{Settings, Timing};
+pub use storage::identity::Backend;
+pub use types::{NodeId, NodeInfo, VotingEligibility};
 
 /// Log targets under which openraft reports every failed attempt to reach a peer, dozens of times a second. Fatal
 /// errors of the core are logged under other targets.
