@@ -1,7 +1,7 @@
 //! Carries extensions to the agents, beside orders whose layout is released.
 //!
 //! Invariant: an agent gets a usable spec only together with an extension that it can read. Any other spec is withheld
-//! (`legacy/withheld.rs`), so that one object fails on that machine, and the machine's other orders still arrive.
+//! (`withheld.rs`), so that one object fails on that machine, and the machine's other orders still arrive.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::doc::Doc;
 use crate::extension::Extension;
-use crate::legacy::withheld::OrderedSpec;
+use crate::format::withheld::OrderedSpec;
 use crate::server::spec::ServerExtension;
 use crate::state::State;
 use crate::timer::spec::TimerExtension;

@@ -9,3 +9,4 @@
 
 mod failure;
 mod stored_arguments;
+pub(crate) mod withheld;

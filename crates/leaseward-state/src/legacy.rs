@@ -7,4 +7,3 @@ pub(crate) mod error_text;
 pub(crate) mod markers;
 mod server_hook;
 mod server_options;
-pub(crate) mod withheld;

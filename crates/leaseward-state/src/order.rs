@@ -18,7 +18,7 @@ use crate::state::State;
 use crate::token::FencingToken;
 use crate::unit::query::timeouts::ordered_grace_ms;
 
-pub use crate::legacy::withheld::OrderedSpec;
+pub use crate::format::withheld::OrderedSpec;
 
 /// What an agent should do with one server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

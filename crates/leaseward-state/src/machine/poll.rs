@@ -13,7 +13,7 @@ use crate::config::spec::SetSpec;
 use crate::config::{Digest, Version};
 use crate::doc::to_cbor;
 use crate::extended::{Extended, Orders};
-use crate::legacy::withheld::OrderedSpec;
+use crate::format::withheld::OrderedSpec;
 use crate::name::{MachineName, SetName};
 use crate::notify::problem::Problem;
 use crate::order::{Action, Order};

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::ServiceOrder;
 use crate::audit::Principal;
 use crate::extended::{Extended, Orders};
-use crate::legacy::withheld::OrderedSpec;
+use crate::format::withheld::OrderedSpec;
 use crate::name::{MachineName, ServiceName};
 use crate::poll::{Poll, Respond};
 use crate::state::State;
