@@ -1,6 +1,6 @@
 //! Server placement and failover.
 //!
-//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//! This crate is internal to `leaseward`: its interface can change in any release.
 //!
 //! [`plan::plan`] is a pure function of the state, the leader's own observations and the time. [`master::run`] is
 //! the loop on the leader that proposes the plan and invokes node managers. Neither depends on processes, addresses
