@@ -1,6 +1,6 @@
 //! Supervises the servers of one machine, and has the kernel kill them when their lease expires.
 //!
-//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//! This crate is internal to `leaseward`: its interface can change in any release.
 //!
 //! Every server runs under a *shim*: a single-threaded process that arms a kernel timer on itself (`CLOCK_BOOTTIME`,
 //! absolute, `SIGKILL`) before it forks. The server runs in a PID namespace whose init dies with the shim, and the
