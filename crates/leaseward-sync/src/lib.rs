@@ -1,6 +1,6 @@
 //! Config sync for Leaseward: the voters' content store, and each member's copy of its config sets.
 //!
-//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//! This crate is internal to `leaseward`: its interface can change in any release.
 //!
 //! A publisher turns a directory into a manifest and chunks with [`scan`]. Voters keep them in a [`BlobStore`]. A
 //! [`member::Member`] fetches and verifies the wanted version, installs it as a whole tree ([`Applier`]) or file by
@@ -38,28 +38,24 @@ mod small_disk;
 mod store;
 mod work_files;
 
-pub use error::Space;
-pub use error::{Error, Result};
+use leaseward_state::config::Digest;
+
+pub use error::{Error, Result, Space};
 pub use format::encoded_manifest::EncodedManifest;
 pub use format::tables::{DigestMap, DigestSet};
+pub use fs::acl::Acl;
 pub use fs::owner::{Owner, Owners};
 pub use fs::xattr::{copy_xattrs, write_xattrs};
+#[cfg(feature = "fuzzing")]
+pub use fuzzing::{fuzz_member_file, fuzz_overlays};
 pub use install::files::InPlace;
 pub use install::takeover::{Takeover, TakeoverPlan};
 #[cfg(feature = "simulation")]
 pub use install::tree::decision;
+pub use install::tree::retired::ReplacedTree;
 pub use install::tree::{Applied, Applier, Drift, DriftKind, Live, Needs, SetDirs};
 pub use member::render::secrets_fit;
 pub use member::template::Facts;
-pub use scan::{ScanRules, Scanned, pieces, scan, scan_again, scan_some};
-pub use store::{BlobStore, stored};
-
-use leaseward_state::config::Digest;
-
-pub use fs::acl::Acl;
-#[cfg(feature = "fuzzing")]
-pub use fuzzing::{fuzz_member_file, fuzz_overlays};
-pub use install::tree::retired::ReplacedTree;
 #[cfg(feature = "fuzzing")]
 pub use member::template::fuzzing::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
 pub use member::template::preview::{RenderedPreview, render_preview, render_version};
@@ -68,7 +64,8 @@ pub use origin::Origin;
 pub use patterns::exclude::skip_ignored_special_files;
 pub use scan::modes::{narrow_modes, narrow_scanned, narrowed_mode, private_mode};
 pub use scan::top::{SourceKind, SourceTop, mode_within};
-pub use scan::{paths_with_acl, resolve_source};
+pub use scan::{ScanRules, Scanned, paths_with_acl, pieces, resolve_source, scan, scan_again, scan_some};
+pub use store::{BlobStore, stored};
 pub use work_files::is_work_file;
 
 /// Returns the digest of the empty manifest, which is the base of a set's first version.
