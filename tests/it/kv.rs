@@ -4,7 +4,6 @@ mod import;
 
 use futures_util::future::join_all;
 use leaseward::{Cluster, KeyChange, KeyWatch};
-use leaseward_state::access::OUTPUT_FOLLOWS;
 use leaseward_state::kv::KvCommand;
 use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
@@ -95,7 +94,7 @@ async fn a_token_reaches_only_the_keys_of_its_role() {
     site.works("leaseward kv put /other secret");
     let (app, viewer) = (site.program("app", "keys:/app/").await.kv(), site.program("eye", "viewer").await.kv());
     // Other responses to a restricted reader are cut at this marker.
-    let value = format!("a{OUTPUT_FOLLOWS}b");
+    let value = leaseward_state::Failure::from("a").with_output("b").to_string();
     app.put("/app/a", &value).await.unwrap();
     let (listed, mut watch) = app.watch_prefix("/app/").await.unwrap();
     assert_eq!(listed.len(), 1);

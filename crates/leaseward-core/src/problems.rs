@@ -33,8 +33,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::Failure;
 use leaseward_state::notify::{Problem, recorded_problems};
-use leaseward_state::text::without_stored_arguments;
 use leaseward_state::{SetName, State, UnixMillis};
 
 use crate::survey::Survey;
@@ -73,7 +73,9 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     problems.extend(readers::find(replica, state));
     problems.extend(advice::find(replica, state, survey.nodes.len(), now_ms));
 
-    problems.iter_mut().for_each(|problem| problem.text = without_stored_arguments(&problem.text));
+    for problem in &mut problems {
+        problem.text = Failure::from(problem.text.as_str()).without_stored_arguments().to_string();
+    }
 
     // Several nodes can report the same problem.
     let mut ids = BTreeSet::new();

@@ -11,6 +11,7 @@
 pub(crate) mod caller;
 mod host;
 pub(crate) mod reader;
+pub(crate) mod redact;
 mod revocation;
 pub(crate) mod source;
 
@@ -35,7 +36,6 @@ use crate::access::reader::is_restricted;
 use crate::access::revocation::while_allowed;
 use crate::access::source::Source;
 use crate::api::Api;
-use crate::legacy::hook_output;
 use crate::limits::FIRST_READ_TIMEOUT;
 use crate::problem;
 use crate::response::Fault;
@@ -129,7 +129,7 @@ async fn serve(api: &Api, state: &ClusterState, token: Option<&Caller>, request:
         && caller.is_some_and(|it| is_restricted(state, it) && !it.token.may(&permission));
 
     let response = while_allowed(api, token, state.revision(), request, next).await;
-    if hides_output { hook_output::hide(response) } else { response }
+    if hides_output { redact::hide_output(response) } else { response }
 }
 
 /// Records the use of a request's token, or logs its refusal.

@@ -8,11 +8,11 @@ use leaseward_core::timer::run_id;
 use leaseward_state::{State, TimerName, UnixMillis};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
+use crate::access::redact::redact;
 use crate::config::routes::blobs::forwarded_for;
 use crate::extract::{Freshness, Params, Write, decode};
 use crate::kv::request::parameter;
 use crate::kv::routes::parse_page;
-use crate::legacy::hook_output::cut;
 use crate::routes::events::{EventParams, Filter};
 use crate::timer::routes::occurrence;
 use crate::timer::spec::TimerFile;
@@ -67,7 +67,7 @@ pub fn request_parameter(text: &str) -> bool {
 
 /// Derives a suggestion from the error for a JSON body, and redacts hook output from a JSON response.
 pub fn json_text(text: &str) -> bool {
-    let redacted = cut(&serde_json::json!([text, "kept"]).to_string());
+    let redacted = redact(&serde_json::json!([text, "kept"]).to_string()).expect("every string is complete");
     let [_, next]: [String; 2] = serde_json::from_str(&redacted).expect("redaction keeps the JSON valid");
     assert_eq!(next, "kept");
     decode::<TimerFile>(text.as_bytes()).is_ok()

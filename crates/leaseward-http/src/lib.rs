@@ -30,7 +30,6 @@ mod extract;
 pub mod fuzzing;
 mod kv;
 mod leasing;
-mod legacy;
 pub mod limits;
 mod listener;
 mod metrics;

@@ -102,9 +102,6 @@ pub struct Access {
     pub tokens: BTreeMap<TokenName, AccessToken>,
 }
 
-/// Precedes a program's output at the end of a failure reason. The API hides what follows from restricted readers.
-pub const OUTPUT_FOLLOWS: &str = "; output: ";
-
 /// The lease under which a set is edited.
 pub const EDIT_LEASES: &str = "config-edit/";
 

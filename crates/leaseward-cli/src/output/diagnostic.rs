@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use leaseward_http::model::Reason;
 use leaseward_state::Code;
+use leaseward_state::Failure;
 
 use crate::output::escape::line;
 
@@ -28,11 +29,12 @@ pub(crate) struct Diagnostic {
 impl Diagnostic {
     /// Returns an error with this code.
     pub(crate) fn new(code: impl Into<String>, message: impl Into<String>) -> Self {
-        let (code, mut message) = (code.into(), message.into());
+        let (code, mut failure): (String, _) = (code.into(), Failure::from(Into::<String>::into(message)));
         // Some messages already start with their code.
-        while let Some(rest) = message.strip_prefix(&format!("{code}: ")).map(str::to_owned) {
-            message = rest;
+        while failure.code() == Some(code.as_str()) {
+            failure = failure.without_code();
         }
+        let message = failure.to_string();
         let exit = exit_code(&code);
         Self {
             code,

@@ -1,9 +1,9 @@
 //! Renders events as human-readable text and machine-readable data.
 
+use leaseward_state::Failure;
 use leaseward_state::event::RecordedEvent;
 use leaseward_state::lease::GrantEnd;
 use leaseward_state::session::{Owner, SessionEnd};
-use leaseward_state::text::{public_reason, without_stored_arguments};
 use leaseward_state::{Event, State};
 use serde_json::{Value, json};
 
@@ -79,18 +79,18 @@ pub(crate) fn describe(recorded: &RecordedEvent) -> EventRecord {
         text,
         data,
     };
-    redacted(event, without_stored_arguments)
+    redacted(event, |failure| failure.without_stored_arguments().to_string())
 }
 
-fn redacted(mut event: EventRecord, redact: fn(&str) -> String) -> EventRecord {
-    fn redact_all(value: &mut Value, redact: fn(&str) -> String) {
+fn redacted(mut event: EventRecord, redact: fn(&Failure) -> String) -> EventRecord {
+    fn redact_all(value: &mut Value, redact: fn(&Failure) -> String) {
         match value {
-            Value::String(text) => *text = redact(text),
+            Value::String(text) => *text = redact(&text.as_str().into()),
             Value::Object(table) => table.values_mut().for_each(|value| redact_all(value, redact)),
             _ => {}
         }
     }
-    event.text = redact(&event.text);
+    event.text = redact(&event.text.as_str().into());
     redact_all(&mut event.data, redact);
     event
 }
@@ -115,7 +115,7 @@ pub(crate) fn describe_in(state: &State, recorded: &RecordedEvent) -> EventRecor
 
 /// As [`describe_in`], without the output of hooks, which programs would pass on. An object's history has that output.
 pub(crate) fn describe_without_output(state: &State, recorded: &RecordedEvent) -> EventRecord {
-    redacted(describe_in(state, recorded), public_reason)
+    redacted(describe_in(state, recorded), Failure::public)
 }
 
 fn owner(owner: &Owner) -> String {

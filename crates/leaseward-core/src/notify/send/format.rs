@@ -3,9 +3,9 @@
 //! Invariant: text from users never becomes markup, a mention, a label or a second line.
 
 use jiff::Timestamp;
+use leaseward_state::Failure;
 use leaseward_state::UnixMillis;
 use leaseward_state::notify::{Delivery, EventKind, Format, Notification};
-use leaseward_state::text::public_reason;
 use serde_json::{Value, json};
 
 use crate::limits::ALERT_ACTIVE_MS;
@@ -26,7 +26,8 @@ impl<'a> Message<'a> {
     pub(super) fn new(cluster: u128, cluster_name: &str, delivery: &'a Delivery) -> Self {
         // An earlier release may have queued it.
         let mut public = Notification::clone(&delivery.notification);
-        (public.text, public.detail) = (public_reason(&public.text), public_reason(&public.detail));
+        (public.text, public.detail) =
+            (Failure::from(public.text.as_str()).public(), Failure::from(public.detail.as_str()).public());
         let mut text = one_line(&public.summary());
         if delivery.dropped > 0 {
             text += &format!(" (earlier notifications dropped: {})", delivery.dropped);

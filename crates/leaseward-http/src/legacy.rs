@@ -1,3 +1,0 @@
-//! Support for stored text.
-
-pub(crate) mod hook_output;
