@@ -8,6 +8,8 @@
 //! - The specs are valid together. One that would be unsafe has a `todo`, so it cannot be applied.
 //! - Reports and errors name directives and objects, but quote no value, because any value may be a password.
 //! - Imported text stays text: the `toml` crate writes it, and a shell gets it only as quoted words.
+//!
+//! This crate is internal to `leaseward`: its interface can change in any release.
 
 mod input;
 mod keepalived;
