@@ -12,7 +12,7 @@
 //! - A node that cannot serve closes connections, because many clients leave a server for no other reason.
 //! - A call that waits for its client holds no `State`, which would keep a whole old store alive.
 //!
-//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//! This crate is internal to `leaseward`: its interface can change in any release.
 
 mod access;
 mod advertise;
