@@ -15,7 +15,7 @@
 //!
 //! An enrolled node accepts TLS on the TCP port, and refuses plaintext once its cluster requires that.
 //!
-//! This crate is part of the implementation of `leaseward`. Programs should depend on that crate instead.
+//! This crate is internal to `leaseward`: its interface can change in any release.
 
 pub mod access;
 mod api;
