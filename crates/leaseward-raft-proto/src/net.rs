@@ -43,24 +43,22 @@ mod yielding;
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
+use self::connector::Connector;
+pub use self::opening::Opening;
+pub use self::path::{Path, allowance, until_allowed};
+pub use self::progress::BytesReceived;
+pub use self::resolver::{ADDRESSES_FILE, keep_addresses_in, last_known};
+pub use self::wire::idle::IdlePoll;
+pub use self::yielding::Yielding;
+#[cfg(feature = "server")]
+pub use self::{
+    executor::{Executor, Executors},
+    greeting::is_from_a_cluster,
+    slots::lending::borrowing_slots,
+    slots::shares::{Traffic, local_slots},
+    throttle::Throttle,
+};
 pub use crate::runtime::duplex::Socket;
-use connector::Connector;
-#[cfg(feature = "server")]
-pub use executor::{Executor, Executors};
-#[cfg(feature = "server")]
-pub use greeting::is_from_a_cluster;
-pub use opening::Opening;
-pub use path::{Path, allowance, until_allowed};
-pub use progress::BytesReceived;
-pub use resolver::{ADDRESSES_FILE, keep_addresses_in, last_known};
-#[cfg(feature = "server")]
-pub use slots::lending::borrowing_slots;
-#[cfg(feature = "server")]
-pub use slots::shares::{Traffic, local_slots};
-#[cfg(feature = "server")]
-pub use throttle::Throttle;
-pub use wire::idle::IdlePoll;
-pub use yielding::Yielding;
 
 /// Resolves a peer's name in the background, so that even the first connection to it works during a DNS outage.
 pub fn prefetch(connector: &Connector, address: &str) {

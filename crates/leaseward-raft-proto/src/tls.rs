@@ -40,21 +40,18 @@ pub use self::client::{ClientTls, Port};
 pub use self::error::TlsError;
 #[cfg(feature = "server")]
 pub use self::{
+    bridge::locks_out_openssl,
     certificate::{Certificate, to_pem},
-    config::Credentials,
+    chain::{CaValidity, authority_chain, lacks_root, validity_of},
+    config::{Credentials, presented_chain},
+    etcd::{accept_etcd_client, client_certificate},
     files::TlsFiles,
     issue::{Key, Signer},
     machine::{Tls, is_due},
 };
 
-/// Unstable items for Leaseward's other crates.
-#[cfg(feature = "server")]
-pub use bridge::locks_out_openssl;
-pub use chain::{CaValidity, authority_chain, lacks_root, validity_of};
-pub use config::presented_chain;
-pub use etcd::{accept_etcd_client, client_certificate};
-
 /// Parses a machine's certificate from DER, without verifying it.
+#[cfg(feature = "server")]
 #[must_use]
 pub fn parse_certificate(der: &[u8]) -> Option<Certificate> {
     Certificate::parse(der).ok()
