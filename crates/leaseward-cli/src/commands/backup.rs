@@ -16,8 +16,7 @@ use leaseward::backup::BackupError;
 use leaseward_core::internal::backup::{
     self, Checked, Contents, Progress, Restored, append_ca, examine, recover_in_place, rehearse, restore_with,
 };
-use leaseward_http::internal::BackupSurvey;
-use leaseward_http::model::Time;
+use leaseward_http::model::{BackupSurvey, Time};
 use leaseward_os::spawn_blocking;
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_raft::{AWAITS_INIT, Hosting};

@@ -170,7 +170,7 @@ async fn warn_of_open_access(replica: Replica) {
     while replica.read().await.is_err() {
         sleep(Duration::from_secs(1)).await;
     }
-    if let Some(warning) = leaseward_http::open_access_warning(&replica) {
+    if let Some(warning) = leaseward_core::internal::problems::open_access_warning(&replica) {
         warn!("{warning}");
     }
 }
