@@ -1,9 +1,5 @@
 //! The API's limits and defaults, each with its unit and rationale.
 
-mod legacy;
-
-#[doc(hidden)]
-pub use self::legacy::*;
 use std::time::Duration;
 
 /// How long a node waits for a reading of the leader's clock. The leader has just confirmed a read.

@@ -73,9 +73,6 @@ pub use spec::{
 };
 pub use survivor::Survivor;
 
-#[doc(hidden)]
-pub use FailoverTarget as Heir;
-
 /// How reliably a machine can stop a server whose lease has ended. The level determines how long the leader waits
 /// without a certificate.
 ///

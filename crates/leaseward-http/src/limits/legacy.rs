@@ -1,8 +1,0 @@
-//! The released names of limits that have since been renamed.
-
-#[doc(hidden)]
-pub use super::{
-    DIGEST_LIST_BYTES_MAX as NAMES_BYTES_MAX, FIRST_READ_TIMEOUT as HEAR_WITHIN, LOG_LINES_DEFAULT as LINES_USUAL,
-    PAGE_DEFAULT as PAGE_USUAL, REVISION_INTERVAL_MIN as REVISIONS_EACH_MIN, STREAM_CHECK_INTERVAL as STREAM_LOOK_EACH,
-    TTL_MS_DEFAULT as TTL_MS_USUAL,
-};
