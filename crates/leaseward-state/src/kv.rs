@@ -13,10 +13,10 @@
 pub(crate) mod access;
 pub(crate) mod apply;
 pub(crate) mod audit;
-mod cbor;
 pub(crate) mod command;
 mod cost;
-pub(crate) mod encoding;
+#[cfg(test)]
+mod encoding_tests;
 pub(crate) mod error;
 mod history;
 pub(crate) mod poll;

@@ -7,9 +7,8 @@ use crate::access::AccessToken;
 use crate::access::command::CreateKeyToken;
 use crate::access::sign_in::SignInCommand;
 use crate::command::info::{CommandInfo, Proposer};
-use crate::doc::{Doc, Document, from_cbor, to_cbor};
+use crate::doc::{Doc, Document};
 use crate::kv::command::KvCommand;
-use crate::kv::encoding::{decode_txn_command, encode_txn_command};
 use crate::name::{ServiceName, TokenName};
 use crate::server::marks::ServerCommand;
 use crate::service::replication::command::{ReplicaAction, ReplicaCommand};
@@ -24,16 +23,7 @@ macro_rules! named_commands {
         }
 
         impl Document for NamedCommand {
-            fn encode(&self) -> Vec<u8> {
-                match self {
-                    Self::Kv(KvCommand::Txn(txn)) => encode_txn_command(txn),
-                    other => to_cbor(other),
-                }
-            }
-
-            fn decode(bytes: &[u8]) -> Option<Self> {
-                decode_txn_command(bytes).map(|txn| Self::Kv(KvCommand::Txn(txn))).or_else(|| from_cbor(bytes))
-            }
+            crate::doc::compiled_once!();
 
             fn level(&self) -> u32 {
                 match self { $(Self::$name(command) => command.level(),)* }

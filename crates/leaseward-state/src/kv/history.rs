@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::encoding::{decode_position, decode_record, encode_position, encode_record};
 use super::spec::{Bytes, KeyRange, KeyValue};
 use crate::doc::Document;
 use crate::feature::KEYS;
@@ -45,14 +44,11 @@ impl Row for Change {
     type Key = Position;
 
     fn to_key(position: Position) -> RecordKey {
-        RecordKey::Doc(KeyValue::TABLE.into(), encode_position(position).into())
+        Arc::<KeyValue>::to_key(position)
     }
 
     fn from_key(key: &RecordKey) -> Option<Position> {
-        match key {
-            RecordKey::Doc(table, position) if **table == *KeyValue::TABLE => decode_position(position),
-            _ => None,
-        }
+        Arc::<KeyValue>::from_key(key)
     }
 
     fn to_record(self) -> Record {
@@ -72,14 +68,6 @@ fn is_checkpoint(kv: &KeyValue) -> bool {
 impl Document for KeyValue {
     fn level(&self) -> u32 {
         KEYS
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        encode_record(self)
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        decode_record(bytes)
     }
 }
 

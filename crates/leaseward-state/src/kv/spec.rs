@@ -8,7 +8,6 @@ use std::sync::Arc;
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::cbor::{BYTES, Item, Reader, Writer};
 use crate::limits::keys::RECORD_OVERHEAD_BYTES;
 
 /// Defines a part of a document that other crates build with a struct literal. Defaults are not encoded.
@@ -21,24 +20,6 @@ macro_rules! fields {
             #[serde(default, skip_serializing_if = "crate::doc::is_default")]
             pub $field: $type,
         )*}
-
-        impl crate::kv::cbor::Item for $name {
-            fn write(&self, out: &mut crate::kv::cbor::Writer) {
-                out.map(0 $(+ u64::from(!crate::doc::is_default(&self.$field)))*);
-                $(if !crate::doc::is_default(&self.$field) { out.entry(stringify!($field), &self.$field) })*
-            }
-
-            fn read(from: &mut crate::kv::cbor::Reader<'_>) -> Option<Self> {
-                let mut value = Self::default();
-                for _ in 0..from.map()? {
-                    match from.name()? {
-                        $(name if name == stringify!($field).as_bytes() => value.$field = <$type>::read(from)?,)*
-                        _ => return None,
-                    }
-                }
-                Some(value)
-            }
-        }
     )*};
 }
 pub(super) use fields;
@@ -94,16 +75,6 @@ impl From<String> for Bytes {
 impl fmt::Debug for Bytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.len() > 64 { write!(f, "{} bytes", self.len()) } else { write!(f, "\"{}\"", self.escape_ascii()) }
-    }
-}
-
-impl Item for Bytes {
-    fn write(&self, out: &mut Writer) {
-        out.string(BYTES, self);
-    }
-
-    fn read(from: &mut Reader<'_>) -> Option<Self> {
-        from.string(BYTES).map(Self::from)
     }
 }
 

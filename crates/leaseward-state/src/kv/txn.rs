@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::cbor::{Item, Reader, Writer, names, variants};
 use super::error::KvError;
 use super::spec::{Bytes, KeyRange, KeyValue, fields};
 use crate::limits::keys::{TXN_DEPTH_MAX, TXN_OPS_MAX, TXN_PARTS_MAX};
@@ -144,11 +143,6 @@ pub enum SortBy {
     /// The value.
     Value,
 }
-
-names!(Relation: Equal Greater Less NotEqual);
-names!(SortBy: Key Version Create Mod Value);
-variants!(Target: Version Create Mod Value Lease;);
-variants!(Op: Range Put Delete; Txn);
 
 impl From<Op> for Txn {
     fn from(op: Op) -> Self {
