@@ -219,6 +219,13 @@ impl Reconciler {
         for (name, record) in &mut self.records {
             Server { name, record, effects: &mut self.effects }.follow(&pass, orders.get(name).copied());
         }
+
+        // Views only get newer, so the order of an obsolete record never returns.
+        self.records.retain(|name, record| {
+            orders.contains_key(name)
+                || !record.is_obsolete(pass.view.revision)
+                || facts.grants.held.contains_key(&name.lease())
+        });
     }
 
     /// Lists the connections to floating addresses, so that the next owner can make those clients reconnect.

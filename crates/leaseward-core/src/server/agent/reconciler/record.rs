@@ -18,9 +18,9 @@
 use std::time::Duration;
 
 use leaseward_machine::Adopted;
-use leaseward_state::FencingToken;
 use leaseward_state::command::ServerReport;
 use leaseward_state::server::{Connection, ServerSpec, ServerStatus};
+use leaseward_state::{FencingToken, Revision};
 use tokio::time::Instant;
 
 use crate::limits::ADOPTED_READY_TIMEOUT;
@@ -139,6 +139,13 @@ impl Record {
 
     pub(super) fn has_ended(&self, token: FencingToken) -> bool {
         self.ended >= Some(token)
+    }
+
+    /// Returns whether the record has no further use, given a view without an order for its server. A view that is
+    /// older than a token cannot contain its order, which may still arrive.
+    pub(super) fn is_obsolete(&self, view: Revision) -> bool {
+        let mut tokens = [self.ended, self.stopped, self.trouble.stuck].into_iter().flatten();
+        matches!(self.phase, Phase::Idle) && self.prepared.is_none() && tokens.all(|token| token.revision() <= view)
     }
 }
 

@@ -165,6 +165,29 @@ fn ended_instance_is_not_started_again_by_an_old_view() {
 }
 
 #[test]
+fn record_is_dropped_once_its_server_has_ended_and_left_the_view_and_the_session() {
+    let mut agent = Agent::running();
+    assert_eq!(agent.view(21, Vec::new()), ["Force 7"]);
+    agent.facts.grants.held = Arc::default();
+    assert_eq!(agent.stopped(7, Ok(certificate(7))), ["Dead 7"]);
+    assert!(agent.reconciler.records.is_empty());
+
+    let mut agent = Agent::running();
+    assert_eq!([agent.event(7, exited(7)), agent.view(21, Vec::new())].concat(), ["Failed 7"]);
+    assert_eq!(agent.reconciler.records.len(), 1, "the session still holds the lease");
+    agent.facts.grants.held = Arc::default();
+    assert_eq!(agent.pass(), NOTHING);
+    assert!(agent.reconciler.records.is_empty());
+}
+
+#[test]
+fn end_is_remembered_while_the_view_is_older_than_its_token() {
+    let mut agent = Agent::adopting(&[]);
+    assert_eq!([agent.view(6, Vec::new()), agent.event(7, exited(7))].concat(), ["Failed 7"]);
+    assert_eq!([agent.grant(7), agent.order(7, run(spec()))].concat(), NOTHING);
+}
+
+#[test]
 fn stop_cancels_a_start_and_reports_its_outcome() {
     let mut agent = Agent::starting();
     assert_eq!(agent.order(7, Action::Stop { grace_ms: 1 }), ["Graceful 7"]);
