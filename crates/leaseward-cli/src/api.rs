@@ -7,6 +7,7 @@ mod clock;
 mod exchange;
 mod leaderless;
 mod link;
+mod liveness;
 mod message;
 mod overload;
 mod replication;
@@ -32,8 +33,9 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
-use crate::api::exchange::{is_node_specific, silence_timeout, until_silent};
+use crate::api::exchange::is_node_specific;
 use crate::api::link::{Failure, Link};
+use crate::api::liveness::{silence_timeout, until_silent};
 use crate::api::message::{Request, Response, json};
 use crate::api::route::Route;
 use crate::api::target::Target;
