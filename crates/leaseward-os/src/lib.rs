@@ -1,5 +1,5 @@
 //! The operating-system jobs that several crates need: replacing a file, caching DNS, trusting certificates, backing
-//! off, starting a task, running a command, and addressing and measuring a socket.
+//! off, starting a task, running a command, addressing and measuring a socket, and parsing the tables of `/proc`.
 //!
 //! This crate knows nothing about leases or clusters. Callers pass in their own limits.
 
@@ -8,6 +8,7 @@ mod backoff;
 mod command;
 mod dns;
 mod file;
+pub mod proc;
 mod socket;
 mod task;
 mod tcp;

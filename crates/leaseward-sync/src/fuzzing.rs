@@ -23,7 +23,7 @@ use crate::store::{self, pack};
 /// `/srv` on device `8:1`. Panics on a parser's bug.
 pub fn fuzz_member_file(bytes: &[u8]) -> bool {
     let text = &*String::from_utf8_lossy(bytes);
-    let binds = in_table(text, "8:1", Path::new("/srv"), None);
+    let binds = in_table(bytes, "8:1", Path::new("/srv"), None);
     assert!(binds.iter().all(|bind| bind.source.is_relative()));
     journal::fuzz(bytes)
         | slot::fuzz(bytes)

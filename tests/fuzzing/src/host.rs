@@ -37,7 +37,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         "36 35 8:1 / /mnt/a\\040b rw,noatime shared:1 - ext4 /dev/sda1 rw\n",
         "0: 010200C0:1F90 0000000000000000FFFF0000020200C0:C350 01",
         "7 (a) b) S 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4711 0",
-        "cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\n0::/system.slice\n",
+        "0::/system.slice\n",
         r#"{"stop":{"token":7,"grace_ms":100}}"#,
         r#"{"failed":{"why":"exec","exec_errno":2}}"#,
         "# comment\nexport A=\"b\\\"c\"\r\nD='e f'\nG=h\\\ni\n",

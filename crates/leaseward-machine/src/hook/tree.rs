@@ -14,15 +14,14 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward_os::proc::ProcessStat;
 use leaseward_os::spawn_blocking;
 use serde::{Deserialize, Serialize};
 
 use crate::files;
 use crate::limits::TREE_KILL_WAIT;
 use crate::os::clock::BootInstant;
-use crate::os::process::{
-    ProcessId, is_gone, is_hidden, processes, {self},
-};
+use crate::os::process::{ProcessId, is_gone, is_hidden, processes};
 use crate::os::{cgroup, stall};
 
 /// Identifies a program and all the processes that it started.
@@ -120,19 +119,19 @@ impl Tree {
             None => None,
         };
         let mut members = BTreeSet::new();
-        let mut stats = read_each(processes()?, ProcessStat::read)?;
-        stats.retain(|process| !process.zombie);
+        let mut stats = read_each(processes()?, |pid| Ok((pid, ProcessStat::read(pid)?)))?;
+        stats.retain(|(_, process)| process.is_alive);
 
         // A child may be listed before its parent, so repeat until no member is added.
         loop {
             let before = members.len();
-            for process in &stats {
-                let member = in_cgroup.contains(&process.pid)
+            for &(pid, ref process) in &stats {
+                let member = in_cgroup.contains(&pid)
                     || session.is_some_and(|leader| process.session == leader.pid || process.parent == leader.pid)
                     || members.contains(&process.parent)
-                    || is_marked(process.pid, &self.mark);
-                if member && process.pid != std::process::id() {
-                    members.insert(process.pid);
+                    || is_marked(pid, &self.mark);
+                if member && pid != std::process::id() {
+                    members.insert(pid);
                 }
             }
             if members.len() == before {
@@ -179,31 +178,6 @@ fn read_each<T>(pids: impl IntoIterator<Item = u32>, read: fn(u32) -> io::Result
         .map(read)
         .filter(|read| !read.as_ref().is_err_and(|error| is_gone(error) || is_hidden(error)))
         .collect()
-}
-
-/// The fields of `/proc/<pid>/stat` that determine membership of a tree.
-pub(crate) struct ProcessStat {
-    pid: u32,
-    parent: u32,
-    session: u32,
-    zombie: bool,
-}
-
-impl ProcessStat {
-    fn read(pid: u32) -> io::Result<Self> {
-        Self::parse(pid, &process::stat(pid)?)
-    }
-
-    pub(crate) fn parse(pid: u32, stat: &str) -> io::Result<Self> {
-        let rest = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-        let mut fields = rest.split_ascii_whitespace();
-        let zombie = matches!(fields.next(), Some("Z" | "X"));
-        // The kernel shows -1 for the group and session of a process that is being reaped.
-        let parse = |field: &str| if field == "-1" { Some(0) } else { field.parse().ok() };
-        let mut number = || fields.next().and_then(parse).ok_or(io::ErrorKind::InvalidData);
-        let (parent, _group, session) = (number()?, number()?, number()?);
-        Ok(Self { pid, parent, session, zombie })
-    }
 }
 
 fn is_marked(pid: u32, mark: &str) -> bool {

@@ -3,20 +3,19 @@
 use std::ffi::{CString, OsString};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use leaseward_os::proc::{ProcessStat, tcp_sockets};
 use leaseward_state::server::Probe;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::address::link::Subnet;
-use crate::address::{connections, frame, netlink};
-use crate::doctor::attack::namespace;
+use crate::address::{frame, netlink};
 use crate::doctor::program::parse_shebang;
 use crate::hook::guard::GuardUpdate;
-use crate::hook::tree::ProcessStat;
-use crate::os::{cgroup, env_file, family, process};
+use crate::os::{cgroup, env_file, family};
 use crate::resources::mount;
+use crate::shim::entry;
 use crate::shim::protocol::{COMMAND_FOLLOWS, Order, Reply, Request};
-use crate::shim::{entry, label};
 use crate::supervisor::probe;
 
 const ADDRESSES: [IpAddr; 2] =
@@ -40,16 +39,13 @@ pub fn packet_seeds() -> Vec<Vec<u8>> {
 /// Parses the kernel's tables of mounts, connections, processes and cgroups.
 pub fn kernel_tables(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
-    let stat = namespace::parse(&text);
-    assert!(stat.is_none() || stat == namespace::parse(&format!("1 (a) Z 9 {text}")), "a process name forges fields");
+    let fields = |bytes: &[u8]| ProcessStat::parse(bytes).map(|stat| ProcessStat { name: String::new(), ..stat });
+    let stat = fields(bytes);
+    assert!(stat.is_none() || stat == fields(&[&b"1 (a) Z 9 "[..], bytes].concat()), "a process name forges fields");
     mount::parse(bytes).is_ok()
         | stat.is_some()
-        | ProcessStat::parse(1, &text).is_ok()
-        | label::end_of_arguments(&text).is_some()
         | family::parse_status(&text).is_some()
-        | connections::parse(&text).is_some()
-        | process::started(&text).is_some()
-        | cgroup::mounted(&text).is_some()
+        | (tcp_sockets(&text).count() > 0)
         | cgroup::unified_path(&text).is_some()
 }
 

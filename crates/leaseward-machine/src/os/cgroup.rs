@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use leaseward_os::proc::mount_lines;
 use leaseward_state::server::ResourceLimits;
 use tracing::warn;
 
@@ -125,7 +126,7 @@ fn create(path: &Path) -> io::Result<()> {
 /// Returns the root of the unified hierarchy, and this process's cgroup.
 fn current() -> Result<(PathBuf, PathBuf), String> {
     let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
-    let root = mounted(&read("/proc/self/mounts")?).ok_or("no cgroup v2 hierarchy is mounted")?;
+    let root = mount_point()?.ok_or("no cgroup v2 hierarchy is mounted")?;
     let cgroups = read("/proc/self/cgroup")?;
     let own_cgroup = unified_path(&cgroups).ok_or("this process is not in a v2 cgroup")?;
     let own_cgroup = root.join(own_cgroup.trim_start_matches('/'));
@@ -195,13 +196,14 @@ fn enable(parent: &Path, needed: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns where the unified hierarchy is mounted.
-pub(crate) fn mounted(mounts: &str) -> Option<PathBuf> {
-    mounts.lines().find_map(|line| {
-        let mut fields = line.split(' ');
-        let (_, path, kind) = (fields.next()?, fields.next()?, fields.next()?);
-        (kind == "cgroup2").then(|| Path::new(path).to_owned())
-    })
+/// Returns where the unified hierarchy is mounted, if it is.
+pub(crate) fn mount_point() -> Result<Option<PathBuf>, String> {
+    let path = "/proc/self/mountinfo";
+    Ok(mount_point_in(&fs::read(path).map_err(|e| format!("read {path}: {e}"))?))
+}
+
+fn mount_point_in(table: &[u8]) -> Option<PathBuf> {
+    mount_lines(table).flatten().find(|line| line.fs_type() == "cgroup2").map(|line| line.point())
 }
 
 /// Returns a process's path in the unified hierarchy, given the text of its `/proc/<pid>/cgroup`.
@@ -253,9 +255,9 @@ mod tests {
 
     #[test]
     fn unified_hierarchy_is_found_in_the_mount_table() {
-        let mounts = "tmpfs /sys/fs/cgroup tmpfs rw 0 0\ncgroup /sys/fs/cgroup/cpu cgroup rw 0 0\n\
-                      cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
-        assert_eq!(mounted(mounts), Some(PathBuf::from("/sys/fs/cgroup/unified")));
+        let mounts = b"1 0 0:1 / /caf\xe9 rw - tmpfs tmpfs rw\n2 1 0:2 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw\n\
+                       3 1 0:3 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
+        assert_eq!(mount_point_in(mounts), Some(PathBuf::from("/sys/fs/cgroup/unified")));
         assert_eq!(unified_path("4:memory:/x\n0::/user.slice\n"), Some("/user.slice"));
         assert_eq!(unified_path("4:memory:/x\n"), None);
     }

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use leaseward_os::proc::unescape;
 use leaseward_state::server::Mount;
 
-use super::mounts::{device, unescape};
+use super::mounts::device;
 
 /// One line of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]

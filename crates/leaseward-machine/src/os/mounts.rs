@@ -2,12 +2,10 @@
 //!
 //! Invariant: reading the table accesses no mounted file system, so a dead network file server cannot block it.
 
-use std::ffi::OsString;
-use std::fs;
-use std::io;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use leaseward_os::proc::{MountLine, mount_lines};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::LINKS_FOLLOWED_MAX;
@@ -42,45 +40,16 @@ pub(crate) fn table() -> io::Result<Vec<Mounted>> {
 
 /// Parses a mount table. Paths are bytes. A malformed line is an error, because it may be the mount that matters.
 pub(crate) fn parse(table: &[u8]) -> io::Result<Vec<Mounted>> {
-    let parse_line = |line: &[u8]| {
-        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let [id, _parent, number, root, point, options, rest @ ..] = fields.as_slice() else { return None };
-        let (tags, rest) = rest.split_at(rest.iter().position(|field| *field == b"-")?);
-        // The options of the mount and of its file system. ext4 has its own options for the effects of an error.
-        let mut options = [options].into_iter().chain(rest.get(3)).flat_map(|list| list.split(|byte| *byte == b','));
-        Some(Mounted {
-            is_writable: !options.any(|option| matches!(option, b"ro" | b"emergency_ro" | b"shutdown")),
-            point: unescape(point).into(),
-            source: unescape(rest.get(2)?).to_string_lossy().into_owned(),
-            fs_type: String::from_utf8_lossy(rest.get(1)?).into_owned(),
-            number: str::from_utf8(number).ok()?.to_owned(),
-            mount: MountId { id: str::from_utf8(id).ok()?.parse().ok()?, root: unescape(root).into() },
-            shared: tags.iter().any(|tag| tag.starts_with(b"shared:")),
-        })
+    let owned = |line: MountLine<'_>| Mounted {
+        point: line.point(),
+        source: line.source(),
+        fs_type: line.fs_type(),
+        number: line.number.to_owned(),
+        mount: MountId { id: line.id, root: line.root() },
+        shared: line.is_shared,
+        is_writable: line.is_writable,
     };
-    let malformed = |line: &[u8]| io::Error::other(format!("malformed line: {}", line.escape_ascii()));
-    let lines = table.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-    lines.map(|line| parse_line(line).ok_or_else(|| malformed(line))).collect()
-}
-
-/// The kernel writes a space, a tab, a newline and a backslash as three octal digits.
-pub(super) fn unescape(bytes: &[u8]) -> OsString {
-    let mut unescaped = Vec::new();
-    let mut at = 0;
-    while at < bytes.len() {
-        let code = bytes.get(at + 1..at + 4).filter(|_| bytes[at] == b'\\');
-        match code.and_then(|code| u8::from_str_radix(str::from_utf8(code).ok()?, 8).ok()) {
-            Some(byte) => {
-                unescaped.push(byte);
-                at += 4;
-            }
-            None => {
-                unescaped.push(bytes[at]);
-                at += 1;
-            }
-        }
-    }
-    OsString::from_vec(unescaped)
+    mount_lines(table).map(|line| line.map(owned)).collect()
 }
 
 /// Returns a path as the mount table names it, with symbolic links resolved. Does not touch what is mounted there.

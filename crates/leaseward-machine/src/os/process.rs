@@ -6,6 +6,7 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use leaseward_os::proc::ProcessStat;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
@@ -24,9 +25,7 @@ pub(crate) struct ProcessId {
 impl ProcessId {
     /// Returns the identity of the process that has this ID now.
     pub(crate) fn from_pid(pid: u32) -> io::Result<Self> {
-        let text = stat(pid)?;
-        let started = started(&text).ok_or_else(|| io::Error::other("cannot parse /proc/<pid>/stat"))?;
-        Ok(Self { pid, started })
+        Ok(Self { pid, started: ProcessStat::read(pid)?.started })
     }
 
     /// Opens the process, or returns `None` if it has been reaped. A zombie can be opened, and its [`Pidfd`] reports
@@ -59,11 +58,6 @@ pub(crate) fn processes() -> io::Result<Vec<u32>> {
     if pids.is_empty() { Err(io::Error::other("/proc is not mounted")) } else { Ok(pids) }
 }
 
-/// Reads `/proc/<pid>/stat`. The name of a process need not be UTF-8.
-pub(crate) fn stat(pid: u32) -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat"))?).into_owned())
-}
-
 /// Returns whether a read in `/proc/<pid>` failed because the process no longer exists. Other errors prove nothing.
 pub(crate) fn is_gone(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH))
@@ -72,12 +66,6 @@ pub(crate) fn is_gone(error: &io::Error) -> bool {
 /// Returns whether a read in `/proc/<pid>` failed because `hidepid` hides another user's process.
 pub(crate) fn is_hidden(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root()
-}
-
-/// Returns field 22 of `/proc/<pid>/stat`, the start time. Field 2 may contain spaces and parentheses.
-pub(crate) fn started(stat: &str) -> Option<u64> {
-    let (_, rest) = stat.rsplit_once(')')?;
-    rest.split_ascii_whitespace().nth(19)?.parse().ok()
 }
 
 /// A process that cannot be mistaken for another.
@@ -126,13 +114,6 @@ impl AsFd for Pidfd {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parentheses_in_a_name_do_not_shift_stat_fields() {
-        let stat = "7 (a) b (c)) S 1 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 4242 1 2 3";
-        assert_eq!(started(stat), Some(4242));
-        assert_eq!(started("nonsense"), None);
-    }
 
     #[test]
     fn process_whose_id_was_reused_by_a_thread_is_gone() {

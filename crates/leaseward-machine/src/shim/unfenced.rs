@@ -13,6 +13,7 @@ use std::io;
 use std::time::Duration;
 
 use leaseward_os::Backoff;
+use leaseward_os::proc::ProcessStat;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -63,7 +64,7 @@ pub(super) fn kill_descendants(files: Option<&Files>) {
 
 /// Lists this process's children. One that is missed is found in the next round.
 fn children() -> impl Iterator<Item = Pid> {
-    let parent = |pid| process::stat(pid).ok()?.rsplit_once(')')?.1.split_ascii_whitespace().nth(1)?.parse().ok();
+    let parent = |pid: u32| Some(ProcessStat::read(pid).ok()?.parent);
     let pids = process::processes().unwrap_or_default().into_iter();
     pids.filter(move |pid| parent(*pid) == Some(std::process::id())).map(|pid| Pid::from_raw(pid.cast_signed()))
 }

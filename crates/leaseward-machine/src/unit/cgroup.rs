@@ -29,7 +29,7 @@ impl Cgroup {
     pub(crate) fn for_unit(unit: &str, slice: &str) -> Result<Self, String> {
         let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
         let legacy = "systemd does not use cgroup v2: boot with systemd.unified_cgroup_hierarchy=1";
-        let mount = cgroup::mounted(&read("/proc/self/mounts")?).ok_or(legacy)?;
+        let mount = cgroup::mount_point()?.ok_or(legacy)?;
         let init_cgroups = read("/proc/1/cgroup")?;
         let root =
             cgroup::unified_path(&init_cgroups).and_then(|path| path.strip_suffix("/init.scope")).ok_or(legacy)?;
@@ -157,7 +157,7 @@ mod tests {
         let Ok(path) = cgroup::make_for_hook() else {
             return leaseward_test_support::left_out!("it needs root and cgroup v2");
         };
-        let mount = cgroup::mounted(&fs::read_to_string("/proc/self/mounts").unwrap()).unwrap();
+        let mount = cgroup::mount_point().unwrap().unwrap();
         let group = Cgroup { name: format!("/{}", path.strip_prefix(&mount).unwrap().display()), mount };
         fs::create_dir(path.join("inner")).unwrap();
         let script = "echo 0 >\"$0/inner/cgroup.procs\"; for _ in $(seq 2000); do setsid sleep 60 & done; wait";

@@ -7,6 +7,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 
+use leaseward_os::proc::{TCP_TABLES, tcp_sockets};
 use leaseward_state::audit::Principal;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 use tokio::net::TcpStream;
@@ -131,32 +132,14 @@ fn owner_by_netlink(client: SocketAddr, server: SocketAddr) -> io::Result<Option
 fn owner_by_proc(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     // The kernel lists every socket of the host, which can take seconds.
     crate::runtime::background::may_block(|| {
-        ["/proc/net/tcp", "/proc/net/tcp6"]
-            .iter()
-            .find_map(|table| owner_in(&std::fs::read_to_string(table).ok()?, client, server))
+        TCP_TABLES.iter().find_map(|table| owner_in(&std::fs::read_to_string(table).ok()?, client, server))
     })
 }
 
 pub(super) fn owner_in(table: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
-    let owner = |line: &str| {
-        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let [_, local, remote, _, _, _, _, user, _, inode, ..] = fields[..] else { return None };
-        (parse_address(local)? == client && parse_address(remote)? == server && inode != "0")
-            .then(|| user.parse().ok())?
-    };
-    table.lines().find_map(owner)
-}
-
-/// Parses `0100007F:1CFC`: the address is in 32-bit words of the host's byte order.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (ip, port) = text.split_once(':')?;
-    let mut octets = Vec::new();
-    for at in (0..ip.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let v4 = <[u8; 4]>::try_from(&octets[..]).map(IpAddr::from);
-    let ip = v4.or_else(|_| <[u8; 16]>::try_from(&octets[..]).map(IpAddr::from)).ok()?;
-    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+    tcp_sockets(table)
+        .filter(|socket| (socket.local, socket.remote) == (client, server))
+        .find_map(|socket| socket.owner)
 }
 
 #[cfg(test)]

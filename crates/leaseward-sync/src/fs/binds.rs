@@ -11,9 +11,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use leaseward_os::proc::{MountLine, mount_lines};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
-use super::mounts::unescape;
 use crate::error::{BindConflict, Error, Result, at};
 
 /// A bind mount of something below the examined directory.
@@ -57,37 +57,17 @@ impl Bind {
     }
 }
 
-/// A line of `mountinfo`.
-struct Mount<'a> {
-    id: &'a str,
-    parent: &'a str,
-    device: &'a str,
-    root: &'a str,
-    point: &'a str,
-}
-
-impl Mount<'_> {
-    /// Translates a path on this mount to a path from the root of its file system.
-    fn locate(&self, path: &Path) -> Option<PathBuf> {
-        Some(unescape(self.root).join(path.strip_prefix(unescape(self.point)).ok()?))
-    }
-}
-
-fn mounts(table: &str) -> impl Iterator<Item = Mount<'_>> {
-    table.lines().filter_map(|line| {
-        let mut fields = line.split(' ');
-        let mut next = || fields.next();
-        Some(Mount { id: next()?, parent: next()?, device: next()?, root: next()?, point: next()? })
-    })
+/// Translates a path on a mount to a path from the root of its file system.
+fn locate(mount: &MountLine<'_>, path: &Path) -> Option<PathBuf> {
+    Some(mount.root().join(path.strip_prefix(mount.point()).ok()?))
 }
 
 /// Returns the kernel's own number for the file system of `directory`. On btrfs, `stat` gives another.
 pub(crate) fn device_of(directory: &Path) -> Option<u64> {
     const MINOR_BITS: u32 = 20;
-    let id = statx(CWD, directory, AtFlags::empty(), StatxFlags::MNT_ID).ok()?.stx_mnt_id.to_string();
+    let id = statx(CWD, directory, AtFlags::empty(), StatxFlags::MNT_ID).ok()?.stx_mnt_id;
     let table = std::fs::read("/proc/self/mountinfo").ok()?;
-    let table = String::from_utf8_lossy(&table);
-    let (major, minor) = mounts(&table).find(|mount| mount.id == id)?.device.split_once(':')?;
+    let (major, minor) = mount_lines(&table).flatten().find(|mount| mount.id == id)?.number.split_once(':')?;
     Some(major.parse::<u64>().ok()? << MINOR_BITS | minor.parse::<u64>().ok()?)
 }
 
@@ -95,12 +75,11 @@ pub(crate) fn device_of(directory: &Path) -> Option<u64> {
 pub(crate) fn below(directory: &Path) -> Result<Vec<Bind>> {
     let path = "/proc/self/mountinfo";
     let our_table = std::fs::read(path).map_err(at("read", path))?;
-    let our_table = String::from_utf8_lossy(&our_table);
     let stat = statx(CWD, directory, AtFlags::empty(), StatxFlags::MNT_ID).map_err(at("stat", directory))?;
-    let id = stat.stx_mnt_id.to_string();
+    let id = stat.stx_mnt_id;
     // The table of a chroot may lack the mount.
-    let home = mounts(&our_table).find(|mount| mount.id == id);
-    let Some((device, base)) = home.and_then(|home| Some((home.device, home.locate(directory)?))) else {
+    let home = mount_lines(&our_table).flatten().find(|mount| mount.id == id);
+    let Some((device, base)) = home.and_then(|home| Some((home.number, locate(&home, directory)?))) else {
         return Ok(Vec::new());
     };
 
@@ -116,7 +95,7 @@ pub(crate) fn below(directory: &Path) -> Result<Vec<Bind>> {
         }
         let Ok(table) = std::fs::read(entry.path().join("mountinfo")) else { continue };
         seen.extend(namespace.filter(|_| !table.is_empty()));
-        let binds = in_table(&String::from_utf8_lossy(&table), device, &base, Some(pid));
+        let binds = in_table(&table, device, &base, Some(pid));
         all_binds.extend(binds.into_iter().map(|bind| Bind { is_foreign: is_foreign(&entry.path()), ..bind }));
     }
     Ok(all_binds)
@@ -127,20 +106,15 @@ fn is_foreign(process: &Path) -> bool {
     !is_same_user && std::fs::read(process.join("uid_map")).ok() != std::fs::read("/proc/self/uid_map").ok()
 }
 
-pub(crate) fn in_table(table: &str, device: &str, base: &Path, process: Option<u32>) -> Vec<Bind> {
-    let on_device: Vec<_> = mounts(table).filter(|mount| mount.device == device).collect();
-    let bind = |mount: &Mount<'_>| {
-        let deleted = mount.root.strip_suffix("//deleted");
-        let (root, point) = (unescape(deleted.unwrap_or(mount.root)), unescape(mount.point));
+pub(crate) fn in_table(table: &[u8], device: &str, base: &Path, process: Option<u32>) -> Vec<Bind> {
+    let on_device: Vec<_> = mount_lines(table).flatten().filter(|mount| mount.number == device).collect();
+    let bind = |mount: &MountLine<'_>| {
+        let deleted = mount.deleted_root();
+        let is_deleted = deleted.is_some();
+        let (root, point) = (deleted.unwrap_or_else(|| mount.root()), mount.point());
         let source = root.strip_prefix(base).ok()?.to_owned();
-        let covered = on_device.iter().find(|other| other.id == mount.parent).and_then(|other| other.locate(&point));
-        (covered != Some(root)).then_some(Bind {
-            source,
-            is_deleted: deleted.is_some(),
-            is_foreign: false,
-            point,
-            process,
-        })
+        let covered = on_device.iter().find(|other| other.id == mount.parent).and_then(|other| locate(other, &point));
+        (covered != Some(root)).then_some(Bind { source, is_deleted, is_foreign: false, point, process })
     };
     on_device.iter().filter_map(bind).collect()
 }

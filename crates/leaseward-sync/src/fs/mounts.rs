@@ -8,9 +8,7 @@
 //! `binds` covers other mount namespaces; there the kernel detaches mounts from renamed or removed paths. A mount
 //! created between the check and the move is found by the next check.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt as _;
-use std::path::PathBuf;
+use leaseward_os::proc::mount_lines;
 
 use crate::error::{Error, Result, at};
 use crate::fs::dir::Dir;
@@ -22,7 +20,7 @@ use crate::fs::dir::Dir;
 pub(crate) fn refuse_below(parent: &Dir, names: &[&str]) -> Result<()> {
     let table = "/proc/self/mountinfo";
     let text = std::fs::read(table).map_err(at("read", table))?;
-    for point in points(&String::from_utf8_lossy(&text)) {
+    for point in mount_lines(&text).flatten().map(|line| line.point()) {
         let Ok(relative) = point.strip_prefix(parent.path()) else { continue };
         let is_inside = names.iter().any(|name| relative.starts_with(name));
         // A mount that is hidden by another mount is unreachable, and does not count.
@@ -31,30 +29,6 @@ pub(crate) fn refuse_below(parent: &Dir, names: &[&str]) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns the mount points of a mount table, in order.
-fn points(table: &str) -> impl Iterator<Item = PathBuf> + '_ {
-    table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape)
-}
-
-/// The kernel writes a space, a tab, a newline and a backslash as three octal digits.
-pub(super) fn unescape(field: &str) -> PathBuf {
-    let (mut bytes, mut plain) = (field.as_bytes(), Vec::new());
-    while let Some((first, rest)) = bytes.split_first() {
-        let code = rest.get(..3).and_then(|code| std::str::from_utf8(code).ok()).filter(|_| *first == b'\\');
-        match code.and_then(|code| u8::from_str_radix(code, 8).ok()) {
-            Some(byte) => {
-                plain.push(byte);
-                bytes = &rest[3..];
-            }
-            None => {
-                plain.push(*first);
-                bytes = rest;
-            }
-        }
-    }
-    PathBuf::from(OsString::from_vec(plain))
 }
 
 /// Mounts for tests, unmounted on drop. The constructors return `None` without the privilege to mount.
@@ -97,19 +71,5 @@ pub(crate) mod testing {
         fn drop(&mut self) {
             let _ = umount2(&self.0, MntFlags::MNT_DETACH);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use super::*;
-
-    #[test]
-    fn mount_points_are_unescaped() {
-        let table = "27 1 254:0 / / rw shared:1 - ext4 /dev/vda rw\n30 27 0:30 /x /a\\040b/\\134 rw - tmpfs none rw\nnonsense\n";
-        let found: Vec<_> = points(table).collect();
-        assert_eq!(found, [Path::new("/"), Path::new("/a b/\\")]);
     }
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::os::cgroup::{mounted, unified_path};
+use crate::os::cgroup::{mount_point, unified_path};
 
 /// A directory in the unified hierarchy, below this process's own.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ impl Cgroup {
     /// Why this process cannot create one.
     pub fn make() -> Result<Self, String> {
         let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
-        let root = mounted(&read("/proc/self/mounts")?).ok_or("no cgroup v2 hierarchy is mounted")?;
+        let root = mount_point()?.ok_or("no cgroup v2 hierarchy is mounted")?;
         let cgroups = read("/proc/self/cgroup")?;
         let own_cgroup = unified_path(&cgroups).ok_or("this process is not in a v2 cgroup")?;
         let n = crate::os::random_suffix();

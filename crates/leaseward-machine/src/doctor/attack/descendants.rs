@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use leaseward_os::proc::ProcessStat;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
-use super::namespace::{pids, stat};
 use crate::os::clock::BootInstant;
+use crate::os::process::processes;
 
 /// Kills and reaps the children started after its creation.
 #[derive(Debug)]
@@ -55,5 +56,5 @@ impl DescendantReaper {
 
 fn children() -> impl Iterator<Item = u32> {
     let own_pid = std::process::id();
-    pids().filter(move |pid| stat(*pid).is_some_and(|stat| stat.parent == own_pid))
+    processes().into_iter().flatten().filter(move |pid| ProcessStat::read(pid).is_ok_and(|stat| stat.parent == own_pid))
 }

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use leaseward_os::proc::ProcessStat;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 const NAME: &str = "program";
@@ -98,9 +99,7 @@ fn find_group_leader(run: &str) -> Option<Pid> {
 /// process has exited.
 fn identity(process: Pid) -> Option<String> {
     let pid = process.as_raw_nonzero();
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is the program's name, which may contain anything. The 22nd is the start time; see proc(5).
-    let start_time = stat.rsplit_once(") ")?.1.split(' ').nth(22 - 3)?;
+    let start_time = ProcessStat::read(pid).ok()?.started;
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(format!("{pid} {start_time} {}", boot.trim()))
 }

@@ -7,6 +7,8 @@ use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::process::Command;
 
+use leaseward_os::proc::ProcessStat;
+
 use crate::fs::kernel;
 use crate::limits::SURVIVORS_AFTER;
 
@@ -37,9 +39,9 @@ impl Mark {
         let describe = |entry: fs::DirEntry| {
             let limits = fs::read_to_string(entry.path().join("limits")).ok()?;
             let soft = limits.split_once("Max file locks")?.1.split_whitespace().next()?;
-            let stat = (soft.parse() == Ok(self.0)).then(|| fs::read_to_string(entry.path().join("stat")))?.ok()?;
-            let (process, state) = stat.rsplit_once(") ")?;
-            (!state.starts_with('Z')).then(|| format!("{process})"))
+            let pid = entry.file_name().into_string().ok().filter(|_| soft.parse() == Ok(self.0))?;
+            let stat = ProcessStat::read(&pid).ok()?;
+            stat.is_alive.then(|| format!("{pid} ({})", stat.name))
         };
         fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(describe).collect()
     }
