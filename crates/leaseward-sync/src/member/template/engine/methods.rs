@@ -5,7 +5,7 @@ use minijinja::{ErrorKind, State, Value};
 use minijinja_contrib::pycompat::unknown_method_callback;
 
 use super::call::{Call, Function, Result, has_all_items, invalid, is_list, is_map, strict};
-use crate::member::template::context::Tracked;
+use crate::member::template::context::TrackedMap;
 
 const STRING_METHODS: &[Function] = &[
     strict("removeprefix", "prefix", |call| {
@@ -88,7 +88,7 @@ pub(super) fn call(state: &State<'_, '_>, value: &Value, name: &str, arguments: 
 
 /// An imported macro may be named `get` or `items`. In a table of the cluster, the lookup would count as a read.
 fn has_macro(value: &Value, name: &str) -> bool {
-    value.downcast_object_ref::<Tracked>().is_none()
+    value.downcast_object_ref::<TrackedMap>().is_none()
         && value.get_attr(name).and_then(|item| item.get_attr("caller")).is_ok_and(|caller| !caller.is_undefined())
 }
 
