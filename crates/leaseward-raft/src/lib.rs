@@ -31,7 +31,7 @@ pub use leaseward_postgres::{Database, DatabaseError};
 #[doc(inline)]
 pub use leaseward_raft_proto::{codec, net, rules, runtime, stored, tls, types};
 pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
-pub use replica::forward::Internal;
+pub use replica::forward::LeaderHandle;
 pub use replica::health::marker::{former_peers, save_former_peers, successor_in};
 pub use replica::leasing::LeasingStatus;
 pub use replica::membership::founding::{Listed, check_no_cluster, probe_listed};

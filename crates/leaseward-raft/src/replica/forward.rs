@@ -61,13 +61,13 @@ fn transfer_time(request: &Request) -> Duration {
 
 /// A handle for the leader's own loops. It does not keep the node alive.
 #[derive(Clone)]
-pub struct Internal(std::sync::Weak<Forwarder>);
+pub struct LeaderHandle(std::sync::Weak<Forwarder>);
 
 impl Replica {
     /// Returns a handle for loops that run on the leader and must not keep the node alive.
     #[must_use]
-    pub fn internal(&self) -> Internal {
-        Internal(Arc::downgrade(&self.parts.forwarder))
+    pub fn internal(&self) -> LeaderHandle {
+        LeaderHandle(Arc::downgrade(&self.parts.forwarder))
     }
 
     /// Returns a state with every write that was acknowledged to any client before this call.
@@ -99,7 +99,7 @@ impl Propose for Replica {
     }
 }
 
-impl Propose for Internal {
+impl Propose for LeaderHandle {
     async fn propose(&self, request: Request) -> Result<Committed, NotCommitted> {
         self.0.upgrade().ok_or(NotCommitted::NoLeader)?.propose(request, true).await
     }
