@@ -85,7 +85,7 @@ pub mod problems {
 
 /// Machines that are reached by ssh.
 pub mod remote {
-    pub use crate::remote::{MANAGER_LABEL, control, far, near, ssh};
+    pub use crate::remote::{MANAGER_LABEL, control, local_end, remote_end, ssh};
 }
 
 /// The network side of an agent, for benchmarks.

@@ -1,6 +1,6 @@
 //! Manages machines through the system's SSH client, in one of two modes:
-//! - With Leaseward on the remote machine, a normal agent runs there. [`near`] runs `ssh` and connects to the voters,
-//!   and [`far`] tunnels the agent's connections through that stream.
+//! - With Leaseward on the remote machine, a normal agent runs there. [`local_end`] runs `ssh` and connects to the voters,
+//!   and [`remote_end`] tunnels the agent's connections through that stream.
 //! - Without it, [`control`] holds the machine's session locally and calls a remote control script.
 //!
 //! Invariants:
@@ -9,10 +9,10 @@
 //! - The remote end selects voters by index, so it cannot make the local end connect to anything else.
 
 pub mod control;
-pub mod far;
 pub(crate) mod frame;
+pub mod local_end;
 pub(crate) mod mux;
-pub mod near;
+pub mod remote_end;
 pub(crate) mod sentinel;
 pub mod ssh;
 

@@ -1,7 +1,7 @@
 //! `leaseward remote`: manages machines over SSH.
 
-mod far;
-mod near;
+mod local_end;
+mod remote_end;
 pub(crate) mod settings;
 
 use crate::args::RemoteCommand;
@@ -10,7 +10,7 @@ use crate::output::diagnostic::Diagnostic;
 /// Runs until interrupted or, on the managed machine, until the SSH stream closes.
 pub(crate) async fn run(command: RemoteCommand) -> Result<(), Diagnostic> {
     match command {
-        RemoteCommand::Run(run) => near::run(run).await,
-        RemoteCommand::Agent(agent) => far::run(agent).await,
+        RemoteCommand::Run(run) => local_end::run(run).await,
+        RemoteCommand::Agent(agent) => remote_end::run(agent).await,
     }
 }

@@ -44,10 +44,10 @@ fn no_connections() -> mpsc::Receiver<Accepted<DuplexStream>> {
 
 /// Starts both ends. Returns the sender for the remote end's new connections.
 fn both() -> mpsc::Sender<Accepted<DuplexStream>> {
-    let (near, far) = duplex(100_000);
+    let (local_end, remote_end) = duplex(100_000);
     let (accept, accepted) = mpsc::channel(4);
-    tokio::spawn(multiplex(stream(near), no_connections(), Some(Echo), SILENCE));
-    tokio::spawn(multiplex(stream(far), accepted, None::<Echo>, SILENCE));
+    tokio::spawn(multiplex(stream(local_end), no_connections(), Some(Echo), SILENCE));
+    tokio::spawn(multiplex(stream(remote_end), accepted, None::<Echo>, SILENCE));
     accept
 }
 
@@ -59,11 +59,11 @@ async fn connect(accept: &mpsc::Sender<Accepted<DuplexStream>>, voter: u8) -> Du
 
 /// Sends raw frames to a local end. Returns why it closed, and the frames that it sent, without pings.
 async fn receive(frames: &[u8]) -> (CloseReason, Vec<Frame>) {
-    let (near, far) = duplex(1_000_000);
-    let near = tokio::spawn(multiplex(stream(near), no_connections(), Some(Echo), SILENCE));
-    let (mut read, mut write) = split(far);
+    let (local_end, remote_end) = duplex(1_000_000);
+    let local_end = tokio::spawn(multiplex(stream(local_end), no_connections(), Some(Echo), SILENCE));
+    let (mut read, mut write) = split(remote_end);
     write.write_all(frames).await.expect("written");
-    let close_reason = timeout(Duration::from_secs(5), near).await.expect("it ends").expect("it does not panic");
+    let close_reason = timeout(Duration::from_secs(5), local_end).await.expect("it ends").expect("it does not panic");
     let mut received = Vec::new();
     read.read_to_end(&mut received).await.expect("read");
     let mut decoder = Decoder::default();
@@ -167,11 +167,11 @@ async fn protocol_violation_ends_the_stream() {
     assert_eq!(receive(&many).await.0, violation(64, "too many channels"));
 
     // The remote end refuses to open connections.
-    let (near, far) = duplex(1_000);
-    let far = multiplex(stream(far), no_connections(), None::<Echo>, SILENCE);
-    let (_read, mut write) = split(near);
+    let (local_end, remote_end) = duplex(1_000);
+    let remote_end = multiplex(stream(remote_end), no_connections(), None::<Echo>, SILENCE);
+    let (_read, mut write) = split(local_end);
     write.write_all(&open.encode()).await.expect("written");
-    assert_eq!(far.await, violation(1, "this end opens no connections"));
+    assert_eq!(remote_end.await, violation(1, "this end opens no connections"));
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leaseward::MachineName;
 use leaseward_core::internal::remote::control::ControlConfig;
-use leaseward_core::internal::remote::near::SshTunnel;
+use leaseward_core::internal::remote::local_end::SshTunnel;
 use leaseward_core::internal::remote::ssh::Ssh;
 use leaseward_raft::tls::TlsFiles;
 use leaseward_state::{Code, value};

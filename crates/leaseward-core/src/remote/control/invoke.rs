@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::limits::CONTROL_CALLS_MAX;
 use crate::remote::control::request::{ResponseParser, SHELL, ScriptRequest, ScriptResponse, State, Verb, state};
-use crate::remote::near::describe_exit;
+use crate::remote::local_end::describe_exit;
 use crate::remote::sentinel::tail_line;
 use crate::remote::ssh::Ssh;
 

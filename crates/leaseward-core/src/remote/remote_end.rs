@@ -24,15 +24,15 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::limits::SENTINEL_WITHIN;
 use crate::remote::frame::Decoder;
+use crate::remote::local_end::{LocalHello, RemoteHello};
 use crate::remote::mux::{Accepted, Dial, Stream, multiplex};
-use crate::remote::near::{FarHello, NearHello};
 use crate::remote::sentinel::STREAM;
 
 /// The number of listeners: one for each possible voter. The local end maps each index to one of the actual voters.
 const VOTERS: u8 = 9;
 
 /// The remote end of an SSH tunnel, after the handshake.
-pub struct Far<R, W> {
+pub struct RemoteEnd<R, W> {
     stream: Stream<R, W>,
     machine: MachineName,
 }
@@ -49,7 +49,7 @@ impl Dial for NoDialer {
     }
 }
 
-impl<R, W> Far<R, W>
+impl<R, W> RemoteEnd<R, W>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin + Send + 'static,
@@ -68,15 +68,15 @@ where
         };
         sentinel.await.map_err(|error| failed(Code::SshStreamClosed, error.to_string()))?;
         let mut stream = Stream { read, write, decoder: Decoder::default() };
-        let hello = FarHello { version: env!("CARGO_PKG_VERSION").to_owned() };
+        let hello = RemoteHello { version: env!("CARGO_PKG_VERSION").to_owned() };
         let hello = serde_json::to_vec(&hello).unwrap_or_default();
-        let near = stream
+        let local_end = stream
             .greet(hello, SENTINEL_WITHIN)
             .await
             .map_err(|close_reason| failed(close_reason.code(), close_reason.to_string()))?;
-        let near: NearHello = serde_json::from_slice(&near)
+        let local_end: LocalHello = serde_json::from_slice(&local_end)
             .map_err(|error| failed(Code::SshProtocol, format!("invalid ssh tunnel handshake: {error}")))?;
-        Ok(Self { stream, machine: MachineName::new(near.machine)? })
+        Ok(Self { stream, machine: MachineName::new(local_end.machine)? })
     }
 
     /// Returns the machine name received in the handshake.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use leaseward::Agent;
 use leaseward_core::internal::remote::MANAGER_LABEL;
-use leaseward_core::internal::remote::far::Far;
+use leaseward_core::internal::remote::remote_end::RemoteEnd;
 use leaseward_os::spawn;
 use leaseward_state::Code;
 use tokio::fs::File;
@@ -42,9 +42,9 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
         |error: std::io::Error| Diagnostic::new(Code::SshStreamClosed, format!("standard input or output: {error}"));
     let input = std::io::stdin().as_fd().try_clone_to_owned().map_err(lost)?;
     let output = std::io::stdout().as_fd().try_clone_to_owned().map_err(lost)?;
-    let far = Far::greet(File::from_std(input.into()), File::from_std(output.into())).await?;
+    let remote_end = RemoteEnd::greet(File::from_std(input.into()), File::from_std(output.into())).await?;
 
-    settings.node.name = far.machine().to_string();
+    settings.node.name = remote_end.machine().to_string();
     let mut config = agent_config(&settings)?;
     // The third field is the address at which the near side has reached this machine.
     if let (None, Ok(connection)) = (&settings.node.advertise, std::env::var("SSH_CONNECTION"))
@@ -58,7 +58,7 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
 
     // Sooner than the servers' deadline, so that the next agent can still adopt them.
     let silence = (config.ttl * 2 / 3).max(SILENCE_MIN);
-    let (client, tunnel_task) = far.client(silence).await?;
+    let (client, tunnel_task) = remote_end.client(silence).await?;
     // Start relaying now: opening the machine takes a while, and the near side needs heartbeats meanwhile.
     let tunnel_task = spawn(tunnel_task);
 

@@ -30,7 +30,7 @@ use crate::remote::ssh::Ssh;
 
 /// The local end's handshake message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NearHello {
+pub(crate) struct LocalHello {
     /// The name of the remote machine.
     pub(crate) machine: String,
     pub(crate) version: String,
@@ -38,7 +38,7 @@ pub(crate) struct NearHello {
 
 /// The remote end's handshake message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FarHello {
+pub(crate) struct RemoteHello {
     pub(crate) version: String,
 }
 
@@ -127,12 +127,12 @@ impl SshTunnel {
         };
 
         let mut stream = Stream { read, write, decoder };
-        let hello = NearHello { machine: self.machine.to_string(), version: env!("CARGO_PKG_VERSION").to_owned() };
+        let hello = LocalHello { machine: self.machine.to_string(), version: env!("CARGO_PKG_VERSION").to_owned() };
         let hello = serde_json::to_vec(&hello).unwrap_or_default();
         let close_reason = match stream.greet(hello, SENTINEL_WITHIN).await {
-            Ok(far) => {
-                let far: Option<FarHello> = serde_json::from_slice(&far).ok();
-                let version = far.map_or_else(String::new, |far| far.version);
+            Ok(remote_end) => {
+                let remote_end: Option<RemoteHello> = serde_json::from_slice(&remote_end).ok();
+                let version = remote_end.map_or_else(String::new, |remote_end| remote_end.version);
                 info!(machine = %self.machine, destination = self.ssh.destination, version, "connected by ssh");
                 let voters = Voters { client: client.clone(), connector: connector.clone() };
                 let (_keep, no_connections) = mpsc::channel::<Accepted<DuplexStream>>(1);
