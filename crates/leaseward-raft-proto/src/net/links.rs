@@ -16,7 +16,6 @@ use crate::net::connector::Connector;
 use crate::net::executor::Executors;
 use crate::net::opening::Opening;
 use crate::net::path::{Path, until_allowed};
-use crate::net::transport::Transport;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::types::NodeId;
 
@@ -68,17 +67,9 @@ impl Lane {
 }
 
 impl Links {
-    /// Returns an empty pool.
+    /// Returns an empty pool, whose connections run on `executors`.
     #[must_use]
-    pub fn new(transport: Transport, cluster: u128, node: NodeId, instance: u128) -> Self {
-        Self::with(transport.into(), cluster, node, instance)
-    }
-
-    pub fn with(connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
-        Self::on(Executors::default(), connector, cluster, node, instance)
-    }
-
-    pub fn on(executors: Executors, connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
+    pub fn new(executors: Executors, connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
         let shared = Shared {
             connector,
             executors,
@@ -93,6 +84,8 @@ impl Links {
         Self { shared: Arc::new(shared) }
     }
 
+    /// Returns how this node reaches its peers.
+    #[must_use]
     pub fn connector(&self) -> &Connector {
         &self.shared.connector
     }
@@ -303,6 +296,7 @@ mod tests {
 
     use super::*;
     use crate::net::listener::{self, Serve};
+    use crate::net::transport::Transport;
     use crate::net::wire::Welcome;
     use crate::stored::{Entry, LogPosition, Payload};
 
@@ -335,7 +329,7 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let (address, recorder) = (listener.local_addr().unwrap().to_string(), Arc::new(Recorder::default()));
             tokio::spawn(listener::run(listener, Arc::clone(&recorder)));
-            let links = Links::new(Transport::PlainLoopback, 1, 1, 9);
+            let links = Links::new(Executors::default(), Transport::PlainLoopback.into(), 1, 1, 9);
 
             for count in [0, 10, 10_000] {
                 let entry =

@@ -146,16 +146,6 @@ impl Credentials {
         });
         Ok((stream, client))
     }
-
-    /// Performs the handshake of [`Port::Api`], but also offers HTTP/2.
-    ///
-    /// # Errors
-    /// If the handshake fails.
-    pub async fn accept_http2<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<server::TlsStream<S>> {
-        let mut config = ServerConfig::clone(&self.api);
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        TlsAcceptor::from(Arc::new(config)).accept(stream).await
-    }
 }
 
 impl ClientTls {

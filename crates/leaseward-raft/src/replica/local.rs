@@ -45,7 +45,7 @@ impl LocalNode {
         store_writer: Option<JoinHandle<()>>,
         data: DataDir,
     ) -> Self {
-        let links = Links::on(executors.clone(), connector, identity.cluster, identity.node, instance);
+        let links = Links::new(executors.clone(), connector, identity.cluster, identity.node, instance);
         let (store_writer, data) = (Mutex::new(store_writer), Mutex::new(Some(data)));
         let (tasks, stopping) = Default::default();
         Self { settings, identity, instance, links, executors, database, tasks, store_writer, stopping, data }

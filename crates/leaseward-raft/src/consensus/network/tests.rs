@@ -15,6 +15,10 @@ use crate::net::transport::Transport;
 use crate::net::wire::{Hello, Welcome};
 use crate::stored::Membership;
 
+fn links() -> Links {
+    Links::new(crate::net::Executors::default(), Transport::PlainLoopback.into(), 1, 1, 9)
+}
+
 /// A follower that takes longer than a heartbeat interval to append entries.
 #[derive(Default)]
 struct Busy {
@@ -70,7 +74,7 @@ async fn sent_once(pause: Duration) {
     let address = listener.local_addr().expect("bound").to_string();
     let busy = Arc::new(Busy::default());
     tokio::spawn(listener::run(listener, Arc::clone(&busy)));
-    let links = Links::new(Transport::PlainLoopback, 1, 1, 9);
+    let links = links();
     let mut peer = peer(links, address).await;
     let vote = Vote::from(openraft::Vote::new_committed(3, 1));
     let heartbeat = Duration::from_millis(50);
@@ -137,7 +141,7 @@ async fn new_leader(last_index: u64) -> (Peer, Arc<Follower>) {
     let address = listener.local_addr().expect("bound").to_string();
     let follower = Arc::new(Follower { last_index: last_index.into(), ..Follower::default() });
     tokio::spawn(listener::run(listener, Arc::clone(&follower)));
-    let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+    let mut peer = peer(links(), address).await;
     peer.network.landmarks = Landmarks::of((0..=2_000).map(at));
     (peer, follower)
 }
@@ -175,7 +179,7 @@ mod timed {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         tokio::spawn(listener::run(listener, Arc::new(Busy::default())));
-        let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+        let mut peer = peer(links(), address).await;
         for (promised, is_sent) in [((3, 1), true), ((4, 2), false)] {
             peer.network.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
             let vote = openraft::Vote::new_committed(3, 1);
@@ -235,7 +239,7 @@ mod timed {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         tokio::spawn(listener::run(listener, Arc::new(Follower { last_index: 9.into(), ..Follower::default() })));
-        let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+        let mut peer = peer(links(), address).await;
         let partial_success = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
         let (core, reported) = watch::channel(RaftMetrics::new_initial(1));
         peer.network.metrics.get_or_init(|| reported);
