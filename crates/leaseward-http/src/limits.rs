@@ -83,9 +83,6 @@ pub const CONTENT_LATE_AFTER: Duration = Duration::from_secs(10);
 /// Pause between two updates of the event counters. The event history lasts this long at 100,000 events a second.
 pub(crate) const COUNT_EVENTS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Timeout of a status request to a peer.
-pub const STATUS_WITHIN: Duration = Duration::from_millis(500);
-
 /// Timeout of the read behind the cluster status, after which local state is shown instead.
 pub const STATUS_READ_WITHIN: Duration = Duration::from_secs(2);
 
