@@ -139,7 +139,7 @@ impl Server<'_> {
                 (setup_steps(spec).filter(|_| start.backoff.is_none()), Phase::Confirming(start))
             }
         };
-        if let Some(step) = step.filter(|_| self.record.trouble.stuck != Some(token)) {
+        if let Some(step) = step.filter(|_| self.record.failure.stuck != Some(token)) {
             self.announce(token, ServerStatus::Preparing { step });
         }
         phase

@@ -74,7 +74,7 @@ impl Server<'_> {
             Error::Hook { .. } => true,
             // The obstacle may persist while another machine could run the server.
             Error::Remains { why, .. } => {
-                if self.record.trouble.stuck.replace(token) != Some(token) {
+                if self.record.failure.stuck.replace(token) != Some(token) {
                     let status = ServerStatus::Stuck { step: "its previous instance".into(), why: why.clone() };
                     self.report(token, ServerReport::Status { status, restarts: 0 });
                 }
@@ -169,7 +169,7 @@ impl Server<'_> {
 
     pub(super) fn on_event(&mut self, machine: &MachineName, event: ServerEvent) {
         let SupervisorEvent { token, what: kind, .. } = &event.event;
-        self.record.trouble.stuck =
+        self.record.failure.stuck =
             matches!(kind, SupervisorEventKind::Stuck { .. } | SupervisorEventKind::NeedsReset { .. })
                 .then_some(*token);
         // Events arrive in order, so the stopped run has exited by now. The new one may exit before its start returns.
@@ -183,7 +183,7 @@ impl Server<'_> {
             self.report_event(machine, event);
         } else if self.record.stopped == Some(*token) {
             // The result of the stop reports this end.
-            (self.record.trouble.cause, self.record.trouble.is_retry_requested) = (None, false);
+            (self.record.failure.cause, self.record.failure.is_retry_requested) = (None, false);
         } else {
             self.effects.push(Effect::ConfirmEnd(event));
         }
@@ -194,19 +194,19 @@ impl Server<'_> {
         let machine = machine.clone();
 
         // An exit code alone says little, so the preceding event is kept to explain the exit.
-        let trouble = &mut self.record.trouble;
+        let failure = &mut self.record.failure;
         let cause = match &kind {
             SupervisorEventKind::Unhealthy { why } | SupervisorEventKind::Failed { why } => {
-                trouble.cause.replace(why.clone())
+                failure.cause.replace(why.clone())
             }
             SupervisorEventKind::HookFailed { step, why, .. } => {
-                trouble.cause.replace(format!("{}: {why}", step.name()))
+                failure.cause.replace(format!("{}: {why}", step.name()))
             }
             SupervisorEventKind::Stuck { .. } | SupervisorEventKind::NeedsReset { .. } => None,
-            _ => trouble.cause.take(),
+            _ => failure.cause.take(),
         };
         let asks_for_retry = matches!(kind, SupervisorEventKind::HookFailed { outcome: HookOutcome::TryLater, .. });
-        let is_retry_requested = std::mem::replace(&mut trouble.is_retry_requested, asks_for_retry);
+        let is_retry_requested = std::mem::replace(&mut failure.is_retry_requested, asks_for_retry);
 
         let explain = |exit: Exit| cause.map_or_else(|| exit.to_string(), |cause| format!("{cause} ({exit})"));
         let status = |status| ServerReport::Status { status, restarts: attempt };

@@ -40,7 +40,7 @@ pub(super) struct Record {
     pub(super) stopped: Option<FencingToken>,
     /// The token of the instance on another machine, if this one is its failover target.
     pub(super) prepared: Option<FencingToken>,
-    pub(super) trouble: Trouble,
+    pub(super) failure: FailureState,
 }
 
 #[derive(Default)]
@@ -113,7 +113,7 @@ pub(super) struct Adoption {
 
 /// What the latest events have said.
 #[derive(Default)]
-pub(super) struct Trouble {
+pub(super) struct FailureState {
     /// Why the current run is failing.
     pub(super) cause: Option<String>,
     /// Whether a hook has asked for a later retry.
@@ -144,7 +144,7 @@ impl Record {
     /// Returns whether the record has no further use, given a view without an order for its server. A view that is
     /// older than a token cannot contain its order, which may still arrive.
     pub(super) fn is_obsolete(&self, view: Revision) -> bool {
-        let mut tokens = [self.ended, self.stopped, self.trouble.stuck].into_iter().flatten();
+        let mut tokens = [self.ended, self.stopped, self.failure.stuck].into_iter().flatten();
         matches!(self.phase, Phase::Idle) && self.prepared.is_none() && tokens.all(|token| token.revision() <= view)
     }
 }
