@@ -118,15 +118,6 @@ pub fn scan(directory: &Path) -> Result<Scanned> {
     scan_all(directory, ScanRules::default(), StatCache::default, 0, &|_| true)
 }
 
-/// Like [`scan`], but reads only files that have changed since [`Scanned::remember`] wrote the stat cache `cache_path`.
-/// That file need not exist. `xattrs` is as in [`scan_some`].
-///
-/// # Errors
-/// As [`scan`].
-pub fn scan_again(directory: &Path, xattrs: bool, cache_path: &Path) -> Result<Scanned> {
-    ScanRules::new(xattrs, &[]).scan(directory, Some(cache_path), &|_| true)
-}
-
 /// What a set's policy says about scanning.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScanRules {
@@ -141,7 +132,10 @@ impl ScanRules {
         Self { xattrs, links: Links::of(ignore) }
     }
 
-    /// As [`scan_some`], and with `cache_path` as [`scan_again`].
+    /// Like [`scan`], with only the paths that `is_included` accepts. It must also accept their parent directories.
+    ///
+    /// With `cache_path`, reads only the files that have changed since [`Scanned::save_stat_cache`] wrote that file,
+    /// which need not exist.
     ///
     /// # Errors
     /// As [`scan`].
@@ -159,15 +153,6 @@ impl ScanRules {
             scan_all(directory, self, cached, SCAN_CACHE_BYTES, is_included)
         })
     }
-}
-
-/// Like [`scan`], with only the paths that `is_included` accepts. It must also accept their parent directories. With
-/// `xattrs`, the version includes the files' extended attributes.
-///
-/// # Errors
-/// As [`scan`].
-pub fn scan_some(directory: &Path, xattrs: bool, is_included: &(dyn Fn(&str) -> bool + Sync)) -> Result<Scanned> {
-    ScanRules::new(xattrs, &[]).scan(directory, None, is_included)
 }
 
 fn scan_all(
@@ -444,7 +429,7 @@ impl Scanned {
         owner::policy_to_keep(&paths.filter_map(|path| Some((path, ids(path)?))).collect::<Vec<_>>(), policy)
     }
 
-    /// Writes the stat cache for the next [`scan_again`], if it would save enough reading.
+    /// Writes the stat cache for the next [`ScanRules::scan`], if it would save enough reading.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`].

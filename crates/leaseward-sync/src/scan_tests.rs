@@ -5,6 +5,10 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 
 use super::*;
 
+fn scan_cached(directory: &Path, cache_path: &Path) -> Result<Scanned> {
+    ScanRules::new(false, &[]).scan(directory, Some(cache_path), &|_| true)
+}
+
 #[test]
 fn distinct_owners_are_counted() {
     let dir = tempfile::tempdir().unwrap();
@@ -85,7 +89,7 @@ fn a_file_that_changes_between_scan_and_read_is_an_error() {
     let scanned = scan(temp.path()).unwrap();
     let digest = digest_of(b"before");
     assert_eq!(scanned.read(digest).unwrap(), b"before");
-    let sent_next = scan_again(temp.path(), false, &outside.path().join("seen")).unwrap();
+    let sent_next = scan_cached(temp.path(), &outside.path().join("seen")).unwrap();
     fs::write(temp.path().join("d/a"), "behind").unwrap();
     assert_eq!(sent_next.read(digest).unwrap(), b"before", "the chunk is cached");
     assert_eq!(scanned.read(digest).unwrap_err().code(), "LW0807");
@@ -109,11 +113,11 @@ mod timed {
         fs::write(dir.path().join("d/a"), "good").unwrap();
         fs::write(dir.path().join("b"), "b").unwrap();
         // A recently changed file is not cached, because it could change again within the same clock tick.
-        let young = scan_again(dir.path(), false, &cache_path).unwrap();
+        let young = scan_cached(dir.path(), &cache_path).unwrap();
         young.save_stat_cache(&cache_path).unwrap();
         assert!(!cache_path.exists());
         for _ in 0..600 {
-            let scanned = scan_again(dir.path(), false, &cache_path).unwrap();
+            let scanned = scan_cached(dir.path(), &cache_path).unwrap();
             scanned.save_stat_cache(&cache_path).unwrap();
             if scanned.read_now().count() == 0 {
                 break;
@@ -121,10 +125,10 @@ mod timed {
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
         let full_scan = scan(dir.path()).unwrap();
-        let again = scan_again(dir.path(), false, &cache_path).unwrap();
+        let again = scan_cached(dir.path(), &cache_path).unwrap();
         assert_eq!(again.manifest(), full_scan.manifest());
         fs::rename(dir.path().join("d"), dir.path().join("e")).unwrap();
-        let renamed = scan_again(dir.path(), false, &cache_path).unwrap();
+        let renamed = scan_cached(dir.path(), &cache_path).unwrap();
         assert_eq!(renamed.manifest(), scan(dir.path()).unwrap().manifest());
         let has_stable_inodes = Dir::open(dir.path()).unwrap().device_with_stable_inodes().unwrap().is_some();
         assert_eq!(
@@ -144,7 +148,7 @@ mod timed {
         chunks[0].digest = *digest;
         record.manifest = Arc::new(EncodedManifest::new(manifest));
         fs::write(&cache_path, record.encode()).unwrap();
-        let cached = scan_again(dir.path(), false, &cache_path).unwrap();
+        let cached = scan_cached(dir.path(), &cache_path).unwrap();
         assert!(cached.digests().any(|digest| digest == digest_of(b"evil")));
         assert_eq!(cached.read(digest_of(b"evil")).unwrap_err().code(), "LW0807", "and never sent unread");
 
@@ -154,16 +158,10 @@ mod timed {
         let file = File::options().write(true).open(dir.path().join("d/a")).unwrap();
         file.set_modified(times.modified().unwrap()).unwrap();
         fs::set_permissions(dir.path().join("b"), fs::Permissions::from_mode(0o600)).unwrap();
-        assert_eq!(
-            scan_again(dir.path(), false, &cache_path).unwrap().manifest(),
-            scan(dir.path()).unwrap().manifest()
-        );
+        assert_eq!(scan_cached(dir.path(), &cache_path).unwrap().manifest(), scan(dir.path()).unwrap().manifest());
         let mut torn = fs::read(&cache_path).unwrap();
         torn[30] ^= 1;
         fs::write(&cache_path, torn).unwrap();
-        assert_eq!(
-            scan_again(dir.path(), false, &cache_path).unwrap().manifest(),
-            scan(dir.path()).unwrap().manifest()
-        );
+        assert_eq!(scan_cached(dir.path(), &cache_path).unwrap().manifest(), scan(dir.path()).unwrap().manifest());
     }
 }

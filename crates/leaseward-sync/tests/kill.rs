@@ -27,7 +27,7 @@ fn child_that_flips() {
     let versions = published(base_dir);
     let mut applier = Applier::open(&dirs(base_dir)).unwrap();
     for number in 1..u64::MAX {
-        applier.apply_from(number, versions[number as usize % 2].manifest(), &store).unwrap();
+        applier.apply(number, versions[number as usize % 2].manifest(), &mut |digest| store.get(digest)).unwrap();
     }
 }
 

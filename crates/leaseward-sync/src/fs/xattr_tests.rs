@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::format::manifest;
-use crate::{Applier, BlobStore, DriftKind, InPlace, SetDirs, scan_some};
+use crate::{Applier, BlobStore, DriftKind, InPlace, ScanRules, SetDirs};
 
 /// A directory to publish, and a machine to apply it on.
 struct Fixture {
@@ -51,7 +51,7 @@ impl Fixture {
     }
 
     fn publish(&mut self) -> Manifest {
-        let scanned = scan_some(&self.temp.path().join("source"), true, &|_| true).unwrap();
+        let scanned = ScanRules::new(true, &[]).scan(&self.temp.path().join("source"), None, &|_| true).unwrap();
         self.chunks.extend(scanned.digests().map(|digest| (digest, scanned.read(digest).unwrap())));
         scanned.manifest().clone()
     }
@@ -214,7 +214,7 @@ fn manifest_encodes_attributes_and_refuses_invalid_ones() {
 fn attributes_over_the_limit_are_refused_at_publish() {
     let Some(fixture) = Fixture::new() else { return };
     fixture.set("source/a", "user.large", &vec![b'x'; XATTR_BYTES_MAX]);
-    let error = scan_some(&fixture.temp.path().join("source"), true, &|_| true).unwrap_err();
+    let error = ScanRules::new(true, &[]).scan(&fixture.temp.path().join("source"), None, &|_| true).unwrap_err();
     assert_eq!(error.code(), "LW0804", "{error}");
 }
 

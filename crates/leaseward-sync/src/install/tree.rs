@@ -59,7 +59,7 @@ use crate::fs::writeback::Writeback;
 use crate::limits::{AHEAD_FILES_MIN, RESERVE_BYTES};
 use crate::patterns::Patterns;
 use crate::progress::Progress;
-use crate::{BlobStore, EncodedManifest, Scanned, digest_of};
+use crate::{EncodedManifest, Scanned, digest_of};
 
 pub use self::build::Applied;
 pub(crate) use self::build::{ChunkBytes, Source};
@@ -504,14 +504,6 @@ impl Applier {
             false if self.is_target_managed().unwrap_or(false) => TargetLocation::Displaced,
             _ => TargetLocation::Reopenable,
         }
-    }
-
-    /// As [`Applier::apply`], with chunks from a store.
-    ///
-    /// # Errors
-    /// As [`Applier::apply`].
-    pub fn apply_from(&mut self, version: u64, manifest: &Manifest, store: &BlobStore) -> Result<Applied> {
-        self.apply(version, manifest, &mut |digest| store.get(digest))
     }
 
     /// Returns whether the directory at the live path is the one that the state records as live.

@@ -216,15 +216,6 @@ impl BlobStore {
         self.settle()
     }
 
-    /// Stores a blob in its wire form, verified, and returns when it is durable.
-    ///
-    /// # Errors
-    /// As [`BlobStore::put`].
-    pub fn put_frame(&self, digest: Digest, bytes: &[u8]) -> Result<()> {
-        self.put_loose(&[(digest, bytes)])?;
-        self.settle()
-    }
-
     /// Verifies and stores blobs in their wire form without syncing, so a crash may lose them.
     ///
     /// # Errors

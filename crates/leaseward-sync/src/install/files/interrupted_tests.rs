@@ -44,7 +44,7 @@ fn failed_switch_is_undone() {
         } else {
             block_file(&fixture);
         }
-        let before = crate::scan_some(&fixture.dirs.target, false, &|path| path != STAGE).unwrap();
+        let before = crate::ScanRules::new(false, &[]).scan(&fixture.dirs.target, None, &|path| path != STAGE).unwrap();
         in_place.switch().unwrap_err();
         assert_eq!(crate::scan(&fixture.dirs.target).unwrap().manifest(), before.manifest());
         assert_eq!(in_place.live().unwrap().version, 1);

@@ -100,7 +100,7 @@ fn blob_with_a_wrong_digest_is_not_stored() {
     let store = store(&temp);
     let ((digest, bytes), (other, _)) = (blob(1), blob(2));
     assert_eq!(store.put(other, &bytes).unwrap_err().code(), "LW0802");
-    assert_eq!(store.put_frame(other, &frame::pack(&bytes).unwrap()).unwrap_err().code(), "LW0802");
+    assert_eq!(store.put_loose(&[(other, &frame::pack(&bytes).unwrap())]).unwrap_err().code(), "LW0802");
     assert_eq!(store.put(digest, &vec![0; BLOB_BYTES_MAX + 1]).unwrap_err().code(), "LW0802");
     let huge = vec![0; BLOB_BYTES_MAX + 1];
     assert_eq!(store.put(digest_of(&huge), &huge).unwrap_err().code(), "LW0808");

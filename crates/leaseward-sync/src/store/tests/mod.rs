@@ -72,7 +72,8 @@ fn frames_transfer_between_stores() {
     source_dir.put(digest, &bytes).unwrap();
     let wire = source_dir.get_frame(digest).unwrap();
     assert!(wire.len() < bytes.len());
-    target_dir.put_frame(digest, &wire).unwrap();
+    target_dir.put_loose(&[(digest, &wire)]).unwrap();
+    target_dir.settle().unwrap();
     assert_eq!(target_dir.get(digest).unwrap(), bytes);
 }
 
