@@ -2,6 +2,8 @@
 //! off, starting a task, running a command, addressing and measuring a socket, and parsing the tables of `/proc`.
 //!
 //! This crate knows nothing about leases or clusters. Callers pass in their own limits.
+//!
+//! This crate is internal to `leaseward`: its interface can change in any release.
 
 mod backoff;
 #[cfg(feature = "command")]
