@@ -12,7 +12,7 @@ use crate::limits::LINKS_FOLLOWED_MAX;
 
 /// One line of a mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mounted {
+pub(crate) struct MountEntry {
     pub(crate) point: PathBuf,
     pub(crate) source: String,
     pub(crate) fs_type: String,
@@ -34,13 +34,13 @@ pub(crate) struct MountId {
 }
 
 /// Reads this process's mount table, in the order of mounting. Of several mounts at one path, the last is on top.
-pub(crate) fn table() -> io::Result<Vec<Mounted>> {
+pub(crate) fn table() -> io::Result<Vec<MountEntry>> {
     parse(&fs::read("/proc/self/mountinfo")?)
 }
 
 /// Parses a mount table. Paths are bytes. A malformed line is an error, because it may be the mount that matters.
-pub(crate) fn parse(table: &[u8]) -> io::Result<Vec<Mounted>> {
-    let owned = |line: MountLine<'_>| Mounted {
+pub(crate) fn parse(table: &[u8]) -> io::Result<Vec<MountEntry>> {
+    let owned = |line: MountLine<'_>| MountEntry {
         point: line.point(),
         source: line.source(),
         fs_type: line.fs_type(),
@@ -100,7 +100,7 @@ mod tests {
         let text = "27 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
                     30 27 0:30 /x /a\\040b rw - tmpfs none rw\n\
                     31 27 0:31 / /c rw shared:2 master:1 - nfs host:/e rw\n";
-        let line = |id, root: &str, point: &str, (fs_type, source): (&str, &str), number: &str, shared| Mounted {
+        let line = |id, root: &str, point: &str, (fs_type, source): (&str, &str), number: &str, shared| MountEntry {
             fs_type: fs_type.into(),
             point: point.into(),
             source: source.into(),

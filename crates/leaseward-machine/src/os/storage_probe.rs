@@ -21,7 +21,7 @@ use rustix::fs::{Mode, OFlags};
 use crate::limits::STORAGE_PROBE_TIMEOUT;
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
-use crate::os::mounts::Mounted;
+use crate::os::mounts::MountEntry;
 use crate::os::progress::{ProgressWatch, disk_writes};
 
 const POLL: Duration = Duration::from_millis(2);
@@ -37,7 +37,7 @@ struct Probe {
 
 /// Returns why the file system that `path` leads to is dead, if it is. One that cannot be probed, or that is slow but
 /// whose disk completes writes, is not. Blocks for at most [`STORAGE_PROBE_TIMEOUT`].
-pub(crate) fn fault(path: &Path, mounted: &Mounted) -> Option<String> {
+pub(crate) fn fault(path: &Path, mounted: &MountEntry) -> Option<String> {
     let probe = join_or_start(path, mounted)?;
     let until = BootInstant::now() + STORAGE_PROBE_TIMEOUT;
     loop {
@@ -64,7 +64,7 @@ fn is_fatal(errno: i32, fs_type: &str) -> bool {
     }
 }
 
-fn join_or_start(path: &Path, mounted: &Mounted) -> Option<Arc<Probe>> {
+fn join_or_start(path: &Path, mounted: &MountEntry) -> Option<Arc<Probe>> {
     let mut running = RUNNING.lock().expect("lock is not poisoned");
     if let Some(probe) = running.get(&mounted.number) {
         return Some(Arc::clone(probe));

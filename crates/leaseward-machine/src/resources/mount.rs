@@ -26,8 +26,8 @@ use nix::mount::MsFlags;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
+pub(crate) use crate::os::mounts::{MountEntry, parse, resolve_point, table};
 use crate::os::mounts::{MountId, device};
-pub(crate) use crate::os::mounts::{Mounted, parse, resolve_point, table};
 pub(crate) use crate::shim::neighbours;
 pub(crate) use expected::ExpectedMount;
 pub(crate) use holders::holders;
@@ -46,7 +46,7 @@ pub(crate) struct Identity {
     loop_sequence: Option<u64>,
 }
 
-impl Mounted {
+impl MountEntry {
     pub(crate) fn identity(&self) -> Identity {
         Identity {
             number: self.number.clone(),
@@ -77,7 +77,7 @@ fn is_bind(mount: &Mount) -> bool {
 }
 
 /// Returns whether a mount table entry has the source that `mount` names.
-pub(crate) fn is_from(mounted: &Mounted, mount: &Mount) -> bool {
+pub(crate) fn is_from(mounted: &MountEntry, mount: &Mount) -> bool {
     if is_bind(mount) {
         let inode = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
         return inode(Path::new(&mount.device)).is_some_and(|expected| inode(&mounted.point) == Some(expected));
@@ -101,7 +101,7 @@ fn backing_file(source: &Path) -> Option<PathBuf> {
 /// Makes unmounts propagate into the mount namespaces of servers that start later. Those copy the mount table, and a
 /// remaining copy would keep the device in use. systemd makes all mounts shared; otherwise this shares the mount that
 /// contains `point`.
-pub(crate) fn propagate_unmounts(table: &[Mounted], point: &Path) {
+pub(crate) fn propagate_unmounts(table: &[MountEntry], point: &Path) {
     let enclosing = table.iter().filter(|mounted| point.starts_with(&mounted.point));
     let Some(enclosing) = enclosing.max_by_key(|mounted| mounted.point.as_os_str().len()) else { return };
     if enclosing.shared {
@@ -118,7 +118,7 @@ pub(crate) fn propagate_unmounts(table: &[Mounted], point: &Path) {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Vec<Mounted> {
+    fn parse(text: &str) -> Vec<MountEntry> {
         super::parse(text.as_bytes()).unwrap()
     }
 

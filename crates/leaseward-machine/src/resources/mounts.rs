@@ -22,7 +22,7 @@ use crate::hook::outcome::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
 use crate::resources::mount::neighbours::Neighbours;
 use crate::resources::mount::{
-    ExpectedMount, Identity, Mounted, Progress, holders, is_from, propagate_unmounts, prove_released, resolve_point,
+    ExpectedMount, Identity, MountEntry, Progress, holders, is_from, propagate_unmounts, prove_released, resolve_point,
     table,
 };
 use crate::shim::protocol::Work;
@@ -76,7 +76,7 @@ impl<'a> UnmountTarget<'a> {
         matches!(self.progress, Progress::Started | Progress::Misplaced)
     }
 
-    fn is_ours(&self, entry: &Mounted) -> bool {
+    fn is_ours(&self, entry: &MountEntry) -> bool {
         let seen = if let Progress::Seen(seen) = &self.progress { Some(seen) } else { None };
         let matches_by_path = || {
             entry.point == self.point
@@ -128,7 +128,7 @@ impl ServerResources {
         // New options apply as far as the file system can change them while it is mounted.
         for mount in self.spec.mounts.iter().filter(|_| self.hook(HookStep::Mount).is_none()) {
             let has_changed = |old: &Mount| is_same_place(old, mount) && old.options != mount.options;
-            let is_mounted = |entry: &Mounted| entry.point == resolve_point(&mount.at) && is_from(entry, mount);
+            let is_mounted = |entry: &MountEntry| entry.point == resolve_point(&mount.at) && is_from(entry, mount);
             if recorded_mounts(earlier).iter().any(has_changed) && table.iter().any(is_mounted) {
                 let options = [&["remount".to_owned(), "rw".to_owned()], &mount.options[..]].concat();
                 let command = mount_command(&Mount { options, ..mount.clone() });
@@ -219,7 +219,7 @@ impl ServerResources {
         Err(failed(HookOutcome::Unknown, format!("mounted, but {} is not in the mount table", at.display())))
     }
 
-    fn record_mount(&self, record: &mut Record, mount: &Mount, entry: Option<&Mounted>) -> Result<(), StepFailure> {
+    fn record_mount(&self, record: &mut Record, mount: &Mount, entry: Option<&MountEntry>) -> Result<(), StepFailure> {
         if let Some(mounts) = &mut record.mounts {
             mounts.retain(|mount_record| mount_record.at != mount.at);
             let seen = entry.map(|entry| (entry.point.clone(), entry.identity()));
@@ -343,7 +343,7 @@ impl ServerResources {
 }
 
 /// Describes an XFS that has shut down, which the mount table does not show. Reading its root needs no disk.
-fn shutdown_fault(mounted: &Mounted) -> Option<String> {
+fn shutdown_fault(mounted: &MountEntry) -> Option<String> {
     let error = (mounted.fs_type == "xfs").then(|| mounted.point.metadata())?.err()?;
     (error.raw_os_error() == Some(libc::EIO))
         .then(|| format!("the file system at {} has shut down", mounted.point.display()))

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use leaseward_os::spawn_blocking;
 use leaseward_state::server::{HookStep, OcfResource, ServerKind, ServerStatus};
 
-use super::mount::{Mounted, holders, resolve_point, table};
+use super::mount::{MountEntry, holders, resolve_point, table};
 use super::{Record, ServerResources, StepFailure};
 use crate::hook::outcome::HookOutcome;
 use crate::os::storage_probe;
@@ -21,8 +21,8 @@ pub(crate) struct Obstacle {
 }
 
 /// Probes mounts, each through its path. Returns the mount point of the first dead one, and a description.
-async fn find_dead(mounts: impl FnOnce() -> Vec<(PathBuf, Mounted)> + Send + 'static) -> Option<(PathBuf, String)> {
-    let probe = |(path, mounted): (PathBuf, Mounted)| {
+async fn find_dead(mounts: impl FnOnce() -> Vec<(PathBuf, MountEntry)> + Send + 'static) -> Option<(PathBuf, String)> {
+    let probe = |(path, mounted): (PathBuf, MountEntry)| {
         let fault = storage_probe::fault(&path, &mounted)?;
         let why = format!("the file system at {} has failed: {fault}", mounted.point.display());
         Some((mounted.point, why))
@@ -35,7 +35,7 @@ fn is_storage(resource: &OcfResource) -> bool {
 }
 
 /// Returns the recorded mounts that still exist, each with a path that leads to it. Blocks.
-fn remaining_mounts(record: &Record) -> Vec<(PathBuf, Mounted)> {
+fn remaining_mounts(record: &Record) -> Vec<(PathBuf, MountEntry)> {
     record.seen_mounts().filter_map(|(point, identity)| identity.locate(point)).collect()
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor};
 
-use super::{Identity, Mounted, backing_file, device};
+use super::{Identity, MountEntry, backing_file, device};
 
 /// A block device.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl Disk {
         Ok(disks)
     }
 
-    pub(super) fn is_behind(&self, mounted: &Mounted) -> bool {
+    pub(super) fn is_behind(&self, mounted: &MountEntry) -> bool {
         mounted.number == self.number
             || mounted.number.starts_with("0:")
                 && Self::from_source(&mounted.source).is_some_and(|disk| disk.number == self.number)

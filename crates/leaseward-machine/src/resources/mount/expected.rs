@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use leaseward_state::text::without_credentials;
 use serde::{Deserialize, Serialize};
 
-use super::{Identity, Mounted};
+use super::{Identity, MountEntry};
 
 /// A mount as it was when its server started.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ pub(crate) struct ExpectedMount {
 }
 
 impl ExpectedMount {
-    pub(crate) fn from_mounted(mounted: &Mounted) -> Self {
+    pub(crate) fn from_mounted(mounted: &MountEntry) -> Self {
         Self { point: mounted.point.clone(), identity: mounted.identity(), is_writable: mounted.is_writable }
     }
 
@@ -28,13 +28,13 @@ impl ExpectedMount {
     }
 
     /// Describes the fault if the mount is still there, but has become read-only.
-    pub(crate) fn read_only_fault(&self, table: &[Mounted]) -> Option<String> {
+    pub(crate) fn read_only_fault(&self, table: &[MountEntry]) -> Option<String> {
         let mounted = table.iter().rfind(|mounted| mounted.is_same_mount(&self.identity))?;
         (self.is_writable && !mounted.is_writable).then(|| self.fault(table))?
     }
 
     /// Describes how the mount has been lost, if it has.
-    pub(crate) fn fault(&self, table: &[Mounted]) -> Option<String> {
+    pub(crate) fn fault(&self, table: &[MountEntry]) -> Option<String> {
         let (at, recorded) = (self.point.display(), &self.identity);
         let Some(top) = table.iter().rfind(|mounted| mounted.point == self.point) else {
             return Some(format!("{at} is no longer mounted"));

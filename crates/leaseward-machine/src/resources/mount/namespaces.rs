@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::{fs, io};
 
-use super::{Mounted, parse};
+use super::{MountEntry, parse};
 use crate::os::process::{is_gone, is_hidden, processes};
 
 /// A mount table, with a process that has it.
 pub(super) struct Namespace {
     pub(super) pid: u32,
-    pub(super) table: Vec<Mounted>,
+    pub(super) table: Vec<MountEntry>,
 }
 
 /// Returns each distinct table. Blocks while it scans all processes.

@@ -11,7 +11,7 @@ use leaseward_state::server::Mount;
 use leaseward_state::text::without_credentials;
 
 use super::disk::Disk;
-use super::{Identity, Mounted, holders, is_bind, is_from, namespaces, table};
+use super::{Identity, MountEntry, holders, is_bind, is_from, namespaces, table};
 use crate::limits::DISK_RELEASE_TIMEOUT;
 use crate::os::clock::BootInstant;
 
@@ -32,10 +32,10 @@ impl Identity {
     }
 
     /// Finds a mount that keeps this file system, which was mounted at `point`, and a path that leads to it. Blocks.
-    pub(crate) fn locate(&self, point: &Path) -> Option<(PathBuf, Mounted)> {
-        let visible = |table: &[Mounted]| {
-            let is_top = |entry: &Mounted| table.iter().rfind(|other| other.point == entry.point) == Some(entry);
-            let is_ours = |entry: &Mounted| entry.point == point || self.source.starts_with("/dev/");
+    pub(crate) fn locate(&self, point: &Path) -> Option<(PathBuf, MountEntry)> {
+        let visible = |table: &[MountEntry]| {
+            let is_top = |entry: &MountEntry| table.iter().rfind(|other| other.point == entry.point) == Some(entry);
+            let is_ours = |entry: &MountEntry| entry.point == point || self.source.starts_with("/dev/");
             table.iter().rfind(|entry| entry.has_number_of(self) && is_ours(entry) && is_top(entry)).cloned()
         };
         if let Some(entry) = visible(&table().ok()?) {
@@ -61,7 +61,7 @@ pub(crate) fn prove_released(mount: &Mount, progress: &Progress, points: &[PathB
     let unknown = |error: io::Error| {
         format!("cannot check whether {} is still in use: {error}", without_credentials(&mount.device))
     };
-    let is_ours = |entry: &Mounted| match progress {
+    let is_ours = |entry: &MountEntry| match progress {
         Progress::Misplaced => is_from(entry, mount),
         _ if !points.contains(&entry.point) => false,
         Progress::Seen(recorded) if entry.has_number_of(recorded) => true,
@@ -102,7 +102,7 @@ fn disks(mount: &Mount, progress: &Progress) -> io::Result<Vec<Disk>> {
 }
 
 /// Returns a matching mount of any mount namespace, with a process that is in it.
-fn find_mount(matches: impl Fn(&Mounted) -> bool) -> io::Result<Option<(u32, Mounted)>> {
+fn find_mount(matches: impl Fn(&MountEntry) -> bool) -> io::Result<Option<(u32, MountEntry)>> {
     Ok(namespaces::list()?
         .into_iter()
         .find_map(|namespace| Some((namespace.pid, namespace.table.into_iter().find(&matches)?))))

@@ -17,7 +17,7 @@ use super::namespaces::{
     Namespace, {self},
 };
 use super::writers::find_writer;
-use super::{Mounted, holders, resolve_point, table};
+use super::{MountEntry, holders, resolve_point, table};
 use crate::os::fstab::{
     is_same_disk, {self},
 };
@@ -82,7 +82,7 @@ pub(crate) fn find_mounted(device: &str, points: &BTreeSet<PathBuf>) -> io::Resu
 
 /// The mount tables that this agent can see.
 struct Tables {
-    own: Vec<Mounted>,
+    own: Vec<MountEntry>,
     /// The tables of the processes of this machine.
     local: Vec<Namespace>,
     /// The tables of other machines that share this kernel.
@@ -105,13 +105,14 @@ impl Tables {
     }
 
     fn find(&self, disks: &[Disk], points: &BTreeSet<PathBuf>) -> Option<FoundMount> {
-        let is_on_disk =
-            |entry: &&Mounted| !is_multi_mount_type(&entry.fs_type) && disks.iter().any(|disk| disk.is_behind(entry));
-        let quoted_point = |entry: &Mounted| shell_word(&entry.point.to_string_lossy(), needs_escape);
+        let is_on_disk = |entry: &&MountEntry| {
+            !is_multi_mount_type(&entry.fs_type) && disks.iter().any(|disk| disk.is_behind(entry))
+        };
+        let quoted_point = |entry: &MountEntry| shell_word(&entry.point.to_string_lossy(), needs_escape);
 
         // Other namespaces usually have copies of our own mounts, which go when those are unmounted.
         if let Some(last) = self.own.iter().rfind(is_on_disk) {
-            let is_adoptable = |entry: &Mounted| entry.is_writable && points.contains(&entry.point);
+            let is_adoptable = |entry: &MountEntry| entry.is_writable && points.contains(&entry.point);
             let entry = self.own.iter().filter(is_on_disk).rfind(|entry| !is_adoptable(entry)).unwrap_or(last);
             let (place, command) = (format!("at {}", entry.point.display()), format!("umount {}", quoted_point(entry)));
             return Some(FoundMount { place, command, is_adoptable: is_adoptable(entry) });
