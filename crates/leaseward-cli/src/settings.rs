@@ -11,9 +11,10 @@ pub(crate) mod etcd;
 pub(crate) mod file;
 pub(crate) mod leasing;
 mod log;
+mod validate;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,12 +22,14 @@ use leaseward_http::model::number;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::TlsFiles;
 use leaseward_raft::{Backend, Start, Timing, VotingEligibility};
-pub(crate) use leaseward_state::value::with_port;
 use leaseward_state::{Code, value};
 use serde::Deserialize;
 
-pub(crate) use self::log::{Format, Log};
 use crate::output::diagnostic::Diagnostic;
+
+pub(crate) use leaseward_state::value::with_port;
+
+pub(crate) use self::log::{Format, Log};
 
 /// The settings of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -44,12 +47,6 @@ pub(crate) struct Settings {
     pub(crate) storage: Storage,
     pub(crate) backup: backup::Backup,
 }
-
-/// Minimum of the snapshot and log retention thresholds, in bytes. Less could trigger a snapshot for every entry.
-const STORAGE_BYTES_MIN: u64 = 1 << 20;
-
-/// Minimum retention of unreferenced content: enough for a small publish on a slow disk.
-const CONTENT_RETENTION_MIN: Duration = Duration::from_secs(30);
 
 /// The default of `timing.lease_ttl` with the `wan` profile. Renewals may then fail for 8 s, which covers its election
 /// between voters that are 500 ms apart.
@@ -333,7 +330,7 @@ impl Settings {
     /// Parses settings from `text`. Omitted keys get their defaults.
     pub(crate) fn parse(text: &str, origin: &str) -> Result<Self, Diagnostic> {
         let settings = Self::decode(text, origin)?;
-        settings.validate().map(|()| settings).map_err(|error| file::locate(text, origin, error))
+        validate::validate(&settings).map(|()| settings).map_err(|error| file::locate(text, origin, error))
     }
 
     /// As [`Settings::parse`], without checking that the values fit together.
@@ -353,134 +350,6 @@ impl Settings {
             settings.node.name = name.to_string();
         }
         Ok(settings)
-    }
-
-    fn validate(&self) -> Result<(), Diagnostic> {
-        let bad = |key: &str, reason: String, fix: &str| {
-            Err(Diagnostic::new(Code::BadValue, format!("{key}: {reason}")).hint(fix.to_owned()))
-        };
-        if let Err(error) = leaseward::MachineName::new(self.node.name.clone()) {
-            return bad("node.name", error.to_string(), "set node.name to a plain name such as \"n1\"");
-        }
-
-        let ttl = self.timing.lease_ttl.0;
-        if ttl < Duration::from_millis(leaseward_state::limits::TTL_MS_MIN) {
-            return Err(Diagnostic::new(
-                Code::TtlOutOfRange,
-                format!("timing.lease_ttl: {ttl:?} is below the minimum of 200 ms"),
-            )
-            .hint("raise it: on a busy machine such a short TTL lets healthy leases expire"));
-        }
-        let longest = Duration::from_millis(leaseward_state::limits::TTL_MS_MAX);
-        if ttl > longest && self.is_machine() {
-            let reason = format!("timing.lease_ttl: {ttl:?} is above the maximum of {longest:?}");
-            return Err(Diagnostic::new(Code::TtlOutOfRange, reason).hint("lower it"));
-        }
-
-        if self.node.role == Role::Witness && self.cluster.join.is_empty() {
-            return bad(
-                "cluster.join",
-                "a witness cannot bootstrap a cluster".into(),
-                "list at least one voter, as host:port",
-            );
-        }
-        if self.node.role == Role::Member && self.cluster.join.is_empty() {
-            return bad("cluster.join", "a member needs nodes to join".into(), "list at least one voter, as host:port");
-        }
-
-        if self.node.role != Role::Member {
-            if let Some(Err(error)) = self.node.advertise.as_deref().map(value::host) {
-                return bad(
-                    "node.advertise",
-                    error.to_string(),
-                    "the ports come from node.listen and node.peer_listen",
-                );
-            }
-            if self.peer_listen() == self.node.listen && self.node.listen.port() != 0 {
-                return bad(
-                    "node.listen",
-                    "peers would use the same port".into(),
-                    "set node.peer_listen to another port",
-                );
-            }
-        }
-        let wildcard_ip = [self.node.listen.ip(), self.peer_listen().ip()].into_iter().find(IpAddr::is_unspecified);
-        if let Some(ip) = wildcard_ip.filter(|_| self.node.role != Role::Member && self.node.advertise.is_none()) {
-            let reason = format!("required because other nodes cannot connect to {ip}");
-            return bad("node.advertise", reason, "set it to an address of this machine that other nodes can reach");
-        }
-
-        let is_remote = |address: &&String| {
-            let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-            host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| !ip.is_loopback())
-        };
-        let own_files = [&self.tls.ca, &self.tls.cert, &self.tls.key].map(Option::is_some);
-        if own_files.contains(&true) && own_files.contains(&false) {
-            return bad("tls", "ca, cert and key belong together".into(), "set all three, or none");
-        }
-        if self.tls.cert.is_some() && !self.tls.names.is_empty() {
-            return bad("tls.names", "Leaseward does not issue tls.cert".into(), "put the names in that certificate");
-        }
-
-        if let Some(expected) = self.cluster.bootstrap_expect {
-            let listed = BTreeSet::from_iter(&self.cluster.join).len();
-            if expected < 2 || expected != listed {
-                let reason =
-                    format!("is {expected}, but must be at least 2 and equal the {listed} addresses in cluster.join");
-                return bad(
-                    "cluster.bootstrap_expect",
-                    reason,
-                    "list every founding node in cluster.join, this one included",
-                );
-            }
-        }
-
-        let allows_remote = self.tls.plain || self.expects_certificate() || self.tls_files().cert.exists();
-        if let Some(address) = self.cluster.join.iter().find(is_remote).filter(|_| !allows_remote) {
-            let reason = format!("{address} is another machine, and connections are not encrypted");
-            return bad(
-                "tls.plain",
-                reason,
-                "enrol with `leaseward join`, or set it to true on a network that you trust",
-            );
-        }
-        if self.tls.plain && self.access.trust_local_users == Some(false) {
-            let reason = "tls.plain trusts every client on the network, local users included".to_owned();
-            return bad("access.trust_local_users", reason, "remove one of the two settings");
-        }
-
-        if self.cluster.replace && self.cluster.join.is_empty() {
-            let reason = "requires cluster.join, or this node would bootstrap a new cluster".to_owned();
-            return bad("cluster.replace", reason, "list another voter in cluster.join, as host:port");
-        }
-
-        let storage = &self.storage;
-        for (key, bytes) in
-            [("snapshot_after_bytes", storage.snapshot_after_bytes), ("log_bytes_kept", storage.log_bytes_kept)]
-        {
-            if bytes < STORAGE_BYTES_MIN {
-                let fix = format!("set storage.{key} to {STORAGE_BYTES_MIN} or more");
-                return bad(
-                    &format!("storage.{key}"),
-                    format!("{bytes} bytes is smaller than one large log entry"),
-                    &fix,
-                );
-            }
-        }
-        if storage.content_kept.0 < CONTENT_RETENTION_MIN {
-            let reason = format!("{:?} is too short for a publish to finish", storage.content_kept.0);
-            return bad("storage.content_kept", reason, "set it to \"30s\" or more; \"1h\" is usual");
-        }
-
-        for set in self.machine.targets.keys() {
-            if let Err(error) = leaseward::SetName::new(set.clone()) {
-                return bad("machine.targets", error.to_string(), "use the config set's name as the key");
-            }
-        }
-
-        self.backup.validate()?;
-        self.validate_etcd(allows_remote)?;
-        self.validate_leasing()
     }
 
     /// Where this node listens for peers.

@@ -47,7 +47,7 @@ pub(crate) fn tolerate(text: &str) -> Option<Settings> {
         }
         settings.cluster.join.extend(value::peers(&entry).unwrap_or(vec![entry]));
     }
-    settings.validate().ok().map(|()| settings)
+    super::validate::validate(&settings).ok().map(|()| settings)
 }
 
 #[cfg(test)]
