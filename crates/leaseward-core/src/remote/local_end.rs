@@ -12,6 +12,7 @@ use std::time::Duration;
 use leaseward_os::{Backoff, spawn};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::{Duplex, Transport};
+use leaseward_state::Failure;
 use leaseward_state::{Code, MachineName};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, DuplexStream};
@@ -112,7 +113,7 @@ impl SshTunnel {
         let (Some(write), Some(mut read), Some(errors)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
-            return Code::SshSpawn.message("cannot open pipes to ssh");
+            return Failure::coded(Code::SshSpawn, "cannot open pipes to ssh").to_string();
         };
         let stderr_task = spawn(follow_errors(errors, self.machine.clone()));
 
@@ -145,7 +146,7 @@ impl SshTunnel {
             CloseReason::Ended => {
                 failed(close_reason.code(), "the remote agent closed the tunnel", child, stderr_task).await
             }
-            close_reason => close_reason.code().message(close_reason),
+            close_reason => Failure::coded(close_reason.code(), close_reason).to_string(),
         }
     }
 }
@@ -197,7 +198,7 @@ async fn failed(code: Code, reason: &str, mut child: Child, stderr_task: tokio::
     let stderr_text =
         timeout(Duration::from_millis(500), stderr_task).await.ok().and_then(Result::ok).unwrap_or_default();
     let stderr_text = if stderr_text.is_empty() { stderr_text } else { format!("; ssh stderr: {stderr_text}") };
-    code.message(format!("{reason}{exit}{stderr_text}"))
+    Failure::coded(code, format_args!("{reason}{exit}{stderr_text}")).to_string()
 }
 
 /// Describes the exit of ssh. Code 255 is its own failure; any other code is the remote command's.
