@@ -12,7 +12,6 @@ use crate::os::clock::BootInstant;
 
 /// Why an operation on this machine failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The token is lower than one that this machine has seen. Not retryable.
     #[error("token {token} of `{server}` is stale: this machine has seen {seen}")]

@@ -51,7 +51,6 @@ pub fn level(real_time: bool) -> FenceLevel {
 
 /// Why this process may not create a PID namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NamespacesForbidden {
     /// What refuses the namespace.
     pub cause: &'static str,

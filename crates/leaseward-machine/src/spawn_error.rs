@@ -6,7 +6,6 @@ use crate::error::Error;
 
 /// Why a guarded command did not start.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct SpawnError {
     /// The code and the message.
     pub error: Error,

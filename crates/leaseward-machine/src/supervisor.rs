@@ -147,7 +147,6 @@ pub struct SupervisorEvent {
 
 /// The kind of a [`SupervisorEvent`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SupervisorEventKind {
     /// The server's program was executed.
     Started {

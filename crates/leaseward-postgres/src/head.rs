@@ -60,7 +60,6 @@ pub struct Position {
 
 /// The `head` row. `schema.sql` describes its columns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Head {
     /// The version of the schema.
     pub version: u64,

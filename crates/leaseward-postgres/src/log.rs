@@ -15,7 +15,6 @@ const ROW_BYTES: u64 = 80;
 
 /// The tables at one moment.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Poll {
     /// The `head` row.
     pub head: Head,

@@ -35,7 +35,6 @@ pub struct Unusable(pub String);
 
 /// What a store needs in its next write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum NextWrite {
     /// What has changed since the last one.
     Changes,

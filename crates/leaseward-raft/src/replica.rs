@@ -87,7 +87,6 @@ pub enum Start {
 
 /// Further choices for [`Replica::start_with`].
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct StartOptions {
     /// The node's TLS credentials. Until it is enrolled, and without them, [`Settings::transport`](crate::Settings)
     /// applies.

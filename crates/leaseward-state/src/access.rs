@@ -85,7 +85,6 @@ pub struct AccessToken {
 
 /// What a caller presented to the receiving node. Stored by position, so new variants go at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Credential {
     /// Nothing, which is enough only while the cluster has no tokens.
     Absent,

@@ -19,7 +19,6 @@ use crate::timer::spec::TimerExtension;
 
 /// The extension of one spec. The names of the variants are stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Extension {
     /// Of a server.
     Server(ServerExtension),

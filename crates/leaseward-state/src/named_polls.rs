@@ -12,7 +12,6 @@ macro_rules! named_polls {
     ($($name:ident($type:ty) = since $level:expr,)*) => {
         /// A capability's poll. The names of the variants are sent.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-        #[non_exhaustive]
         pub enum NamedPoll {
             $(#[allow(missing_docs)] $name($type),)*
         }

@@ -65,7 +65,6 @@ pub trait Respond: Poll {
 
 /// A part of the state.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Topic {
     /// One machine.
     Machine(MachineName),

@@ -5,7 +5,6 @@
 
 /// A safety rule of a capability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SafetyRule {
     /// R7: a fenced write is refused unless its token is the current one.
     FencedWrite,

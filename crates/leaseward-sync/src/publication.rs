@@ -17,7 +17,6 @@ use crate::{EncodedManifest, secrets_fit};
 /// Why a version cannot be published.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{what}")]
-#[non_exhaustive]
 pub struct Rejection {
     /// The stable error code.
     pub code: &'static str,

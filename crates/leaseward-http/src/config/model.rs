@@ -15,7 +15,6 @@ use crate::model::{Duration, Time, Wide};
 
 /// A config set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ConfigSet {
     /// The set's name.
     #[schema(example = "app")]
@@ -62,7 +61,6 @@ pub struct RolledBackVersion {
 
 /// A page of config sets, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ConfigSetList {
     /// The revision to watch from.
     pub revision: Wide,

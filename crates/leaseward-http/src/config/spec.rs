@@ -24,7 +24,6 @@ const FINGERPRINT: usize = 16;
 /// A config set's policy: how versions are distributed and applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct SetPolicy {
     /// The labels that a machine must all have to be a member. Empty: every machine.
     pub members: BTreeMap<String, String>,
@@ -95,7 +94,6 @@ pub(crate) enum LinksWord {
 /// A hook that members run for a config set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "a program as { command = [\"nginx\", \"-t\"], timeout = \"10s\" }")]
-#[non_exhaustive]
 pub struct SetHookFile {
     /// The program and its arguments. No shell.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -28,7 +28,6 @@ pub struct SpecSource {
 
 /// A valid spec file.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct LoadedSpec {
     /// The object's name. It is empty for the cluster policy.
     pub name: String,
@@ -42,7 +41,6 @@ pub struct LoadedSpec {
 
 /// The result of [`validate_specs`]. Each message begins with its file.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct SpecReport {
     /// The valid specs, each after those that it refers to.
     pub specs: Vec<LoadedSpec>,

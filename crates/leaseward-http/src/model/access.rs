@@ -25,7 +25,6 @@ pub struct Token {
 
 /// An access token, with what outlasts it or depends on it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct TokenDetails {
     /// The token.
     pub token: Token,
@@ -78,7 +77,6 @@ pub struct RevokeToken {
 
 /// Who made a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Identity {
     /// The name of the access token. Null on the local socket, and while the cluster has no tokens.
     pub token: Option<String>,

@@ -56,7 +56,6 @@ pub struct ClusterStatus {
 
 /// Something that is wrong with the cluster now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ClusterProblem {
     /// Its identity, which stays the same while it lasts. Notifications have it as `problem`.
     #[schema(example = "server_down:server/pay")]

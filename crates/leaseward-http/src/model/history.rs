@@ -46,7 +46,6 @@ pub struct Incident {
 
 /// An incident with its server, and where each phase happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Timeline {
     /// The server.
     pub server: String,
@@ -61,7 +60,6 @@ pub struct Timeline {
 /// How an incident ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum IncidentOutcome {
     /// A move was requested, and the server still runs.
     Pending,

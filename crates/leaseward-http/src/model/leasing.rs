@@ -9,7 +9,6 @@ use super::{ClusterProblem, ClusterStatus};
 
 /// The cluster's status, with its leasing backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct StatusReport {
     /// The summary.
     #[serde(flatten)]
@@ -30,7 +29,6 @@ pub struct StatusReport {
 
 /// A node's clock offset and disk sync time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct NodeStats {
     /// How far the node's wall clock is ahead of the leader's, in milliseconds. Absent if the leader's is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -43,7 +41,6 @@ pub struct NodeStats {
 
 /// Where the cluster keeps its log, as the responding node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Leasing {
     /// `raft` or `postgres`.
     pub backend: String,
@@ -74,7 +71,6 @@ pub struct Leasing {
 
 /// Why a node cannot use the leasing database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct DatabaseProblem {
     /// The error code, such as `LW0640`.
     pub code: String,

@@ -136,7 +136,6 @@ pub struct LabelMachine {
 
 /// A machine's labels and their sources.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct LabelReport {
     /// The machine's name.
     pub name: String,

@@ -138,7 +138,6 @@ impl Default for Policy {
 /// The cluster's limits on leases.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct LeasePolicy {
     /// The longest TTL and lock delay with which a client may acquire a lease. A restored cluster grants no lease for
     /// this long, plus the longest lock delay. Default and maximum: 1d.
@@ -149,7 +148,6 @@ pub struct LeasePolicy {
 /// compacted when the history exceeds either.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct KeyPolicy {
     /// The number of revisions that are kept. 0: the cluster's default.
     pub key_history_revisions: u64,

@@ -12,7 +12,6 @@ use super::{Duration, Policy, Problem, toml_file};
 /// The cluster's failover policy and limits. An omitted key takes its default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct PolicyFile {
     /// Candidate machines, best first, for servers that list none. Default: all, least total weight first.
     pub candidates: Vec<String>,

@@ -64,7 +64,6 @@ impl std::error::Error for Problem {}
 
 /// The body of an error response: a [`Problem`], and the specific cause where there is one.
 #[derive(Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ProblemBody {
     /// The keys that the OpenAPI document describes.
     #[serde(flatten)]
@@ -77,7 +76,6 @@ pub struct ProblemBody {
 /// The specific cause of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Reason {
     /// The tree to adopt has no files, and the request does not set `may_be_empty`.
     EmptyTree,

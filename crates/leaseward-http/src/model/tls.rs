@@ -7,7 +7,6 @@ use super::{Duration, Time, Wide};
 
 /// The cluster's TLS policy and certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct TlsStatus {
     /// The revision that the response reflects.
     pub revision: Wide,
@@ -32,7 +31,6 @@ pub struct TlsStatus {
 
 /// A root or intermediate CA certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct CaRecord {
     /// Its distinguished name.
     pub subject: String,
@@ -42,7 +40,6 @@ pub struct CaRecord {
 
 /// A machine's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct CertificateRecord {
     /// The machine.
     pub name: String,
@@ -141,7 +138,6 @@ pub struct CreateJoinToken {
 
 /// A join token. The cluster does not store its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct JoinToken {
     /// The token's name.
     pub name: String,
@@ -160,7 +156,6 @@ pub struct JoinToken {
 
 /// A page of join tokens, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct JoinTokenList {
     /// The revision that the list reflects.
     pub revision: Wide,

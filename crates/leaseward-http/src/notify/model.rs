@@ -8,7 +8,6 @@ use crate::model::{Time, Wide};
 
 /// A receiver of notifications.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Receiver {
     /// The receiver's name.
     pub name: String,
@@ -36,7 +35,6 @@ pub struct Receiver {
 
 /// A page of receivers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ReceiverList {
     /// The revision that the list reflects.
     pub revision: Wide,
@@ -48,7 +46,6 @@ pub struct ReceiverList {
 
 /// The result of sending a sample notification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ReceiverTest {
     /// The node that sent it.
     pub node: String,

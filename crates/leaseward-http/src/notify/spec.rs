@@ -15,7 +15,6 @@ use crate::suggest;
 
 /// The spec of a receiver of notifications.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 #[serde(deny_unknown_fields)]
 pub struct ReceiverFile {
     /// The receiver's name. Default: from the file name or URL.
@@ -72,7 +71,6 @@ pub struct ReceiverFile {
 
 /// The form of a notification's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 #[serde(rename_all = "kebab-case")]
 pub enum NotificationFormat {
     /// Leaseward's own JSON object.

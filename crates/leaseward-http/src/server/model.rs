@@ -75,7 +75,6 @@ impl ServerPhase {
 
 /// A server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Server {
     /// The server's name.
     #[schema(example = "pay-1")]
@@ -183,7 +182,6 @@ pub struct ServerFailure {
 
 /// A page of servers, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ServerList {
     /// The revision to watch from.
     pub revision: Wide,
@@ -233,7 +231,6 @@ pub struct ExecCommand {
 
 /// The result of a command that ran in a server's context.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ExecResult {
     /// The machine where it ran.
     pub machine: String,

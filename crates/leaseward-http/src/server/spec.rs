@@ -26,7 +26,6 @@ use crate::model::{Duration, Fence};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[serde(remote = "Self")]
-#[non_exhaustive]
 pub struct ServerFile {
     /// Up to 128 letters, digits, `.`, `_` or `-`. Default: from the file name or URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -163,7 +162,6 @@ pub struct ServerFile {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "a check as { type = \"tcp\", address = \"127.0.0.1:80\" }")]
 #[serde(remote = "Self")]
-#[non_exhaustive]
 pub struct CheckFile {
     /// The type of check.
     #[serde(rename = "type")]

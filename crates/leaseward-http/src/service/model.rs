@@ -26,7 +26,6 @@ pub enum ServicePhase {
 
 /// A service: work that is active in one running server at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Service {
     /// The service's name.
     pub name: String,
@@ -57,7 +56,6 @@ pub struct Service {
 
 /// A candidate of a service that has a primary and replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ServiceReplica {
     /// The server.
     pub server: String,
@@ -80,7 +78,6 @@ pub struct ServiceReplica {
 /// The state of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ReplicaPhase {
     /// It hosts the service.
     Primary,
@@ -113,7 +110,6 @@ pub struct ServiceFailure {
 
 /// Services, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ServiceList {
     /// The revision to watch from.
     pub revision: Wide,

@@ -22,7 +22,6 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_millis(3_600_000);
 /// A service's spec, as written in TOML or JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ServiceFile {
     /// Up to 120 bytes. Default: from the file name or URL.
     pub name: Option<String>,

@@ -8,7 +8,6 @@ use crate::model::{Duration, Time, Wide};
 
 /// A timer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Timer {
     /// Its name.
     pub name: String,
@@ -39,7 +38,6 @@ pub struct Timer {
 
 /// An attempt of a run, or a series of skipped runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct TimerAttempt {
     /// The ID of the run, or of the first skipped run.
     pub run_id: String,
@@ -73,7 +71,6 @@ pub struct TimerAttempt {
 
 /// A page of timers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct TimerList {
     /// The revision to watch from.
     pub revision: Wide,
@@ -85,7 +82,6 @@ pub struct TimerList {
 
 /// A timer's latest 50 attempts and skips.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct TimerHistory {
     /// The entries, oldest first.
     pub items: Vec<TimerAttempt>,
@@ -93,7 +89,6 @@ pub struct TimerHistory {
 
 /// A manual run that was requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct RequestedRun {
     /// The ID under which the run will appear in the history.
     pub run_id: String,
@@ -101,7 +96,6 @@ pub struct RequestedRun {
 
 /// The result of a request to stop a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct StoppedRun {
     /// The ID of the run, which may still be cleaning up. Null if the timer had no run.
     pub run_id: Option<String>,

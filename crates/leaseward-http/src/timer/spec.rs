@@ -16,7 +16,6 @@ use crate::problem::invalid;
 
 /// A timer spec.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 #[serde(deny_unknown_fields)]
 pub struct TimerFile {
     /// Up to 122 bytes. In a URL, write a slash as `%2F`. Default: from the file name or URL.

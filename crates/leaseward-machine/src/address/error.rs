@@ -9,7 +9,6 @@ use super::frame::Mac;
 
 /// Why a floating address was not claimed, extended or released.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum AddressError {
     /// The address is in use and was not claimed. A local MAC means that this machine has it without a matching claim.
     #[error("cannot claim {ip}: the address is held by {mac} on {interface}")]

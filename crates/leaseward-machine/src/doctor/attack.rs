@@ -36,7 +36,6 @@ pub const WORD: &str = "attack";
 
 /// Why an attack produced no trial.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Fault {
     /// The attack was cancelled.
     #[error("cancelled")]

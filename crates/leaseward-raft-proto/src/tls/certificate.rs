@@ -14,7 +14,6 @@ use super::identity::Identity;
 
 /// The contents of a machine's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Certificate {
     /// The cluster's name.
     pub cluster: String,

@@ -18,7 +18,6 @@ use crate::types::NodeId;
 
 /// The backend of a node, and its condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LeasingStatus {
     /// Where the log is.
     pub backend: Backend,

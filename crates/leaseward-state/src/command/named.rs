@@ -17,7 +17,6 @@ macro_rules! named_commands {
     ($($name:ident($type:ty),)*) => {
         /// A capability's command. The names of the variants are stored.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-        #[non_exhaustive]
         pub enum NamedCommand {
             $(#[allow(missing_docs)] $name($type),)*
         }

@@ -8,7 +8,6 @@ use crate::text::redact::program_name;
 
 /// What a config hook does. Read it with [`super::spec::SetHook::action`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HookAction {
     /// The program and its arguments, if any.
     pub argv: Vec<String>,

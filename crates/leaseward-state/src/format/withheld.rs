@@ -14,7 +14,6 @@ use crate::timer::TimerSpec;
 const PROGRAM: &str = "/dev/null/this-spec-needs-a-newer-leaseward-on-this-machine";
 
 /// A spec in an order.
-#[non_exhaustive]
 pub enum OrderedSpec<'a> {
     /// Of a server.
     Server(&'a ServerName, &'a mut ServerSpec),

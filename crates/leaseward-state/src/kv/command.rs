@@ -13,7 +13,6 @@ use crate::token::FencingToken;
 
 /// A change to the key-value store. Unless a variant says otherwise, its reply is the store's revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum KvCommand {
     /// Runs a transaction. The reply is a `TxnOutcome`.
     Txn(Txn),
@@ -72,7 +71,6 @@ pub enum KvCommand {
 
 /// A step of an import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ImportStep {
     /// Adds keys with their revisions, versions and lease IDs.
     Keys(Vec<KeyValue>),

@@ -31,7 +31,6 @@ pub struct Acquire {
 
 /// An operator's command that concerns all clients' leases.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum LeaseCommand {
     /// Limits the TTL and the lock delay, which shortens the wait after a restore.
     SetMaxTtl {

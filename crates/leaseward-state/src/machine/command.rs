@@ -13,7 +13,6 @@ use crate::token::{ClusterMillis, Revision, SessionId, Term};
 
 /// A command about a machine's identity or session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum MachineCommand {
     /// Names the host on which an agent runs. The agent sends it before it opens a session, and once it has one.
     Identify {

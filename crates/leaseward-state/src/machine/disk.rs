@@ -16,7 +16,6 @@ use crate::token::SessionId;
 
 /// What is wrong with a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum DiskFault {
     /// It has almost no free blocks or inodes.
     Full,

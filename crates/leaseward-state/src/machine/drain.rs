@@ -33,7 +33,6 @@ document! {
 
 /// Begins or ends a drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum DrainCommand {
     /// Drains a machine, or gives its running drain a new deadline.
     Begin {

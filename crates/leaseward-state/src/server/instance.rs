@@ -34,7 +34,6 @@ document! {
 
 /// One instance of a per-machine server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Instance {
     /// The per-machine server.
     pub of: ServerName,
@@ -52,7 +51,6 @@ impl Document for Instance {
 
 /// A step that the leader takes for a per-machine server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum InstanceAction {
     /// Creates instances on these machines. One entry creates all, so that a service never chooses among a few of them.
     Create(Vec<MachineName>),

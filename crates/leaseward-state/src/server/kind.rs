@@ -10,7 +10,6 @@ use crate::name::ServerName;
 /// Additional settings of a server. Read them with [`super::ServerSpec::options`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ServerOptions {
     /// How the server is started and supervised.
     pub kind: ServerKind,

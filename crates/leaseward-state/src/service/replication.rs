@@ -65,7 +65,6 @@ pub struct HostRun {
 
 /// What an agent must run in a candidate. The revision tells one such request from the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Duty {
     /// Run `follow` until it succeeds.
     Follow(Revision),

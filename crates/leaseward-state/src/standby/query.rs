@@ -11,7 +11,6 @@ use crate::state::State;
 
 /// What is known of a server's check on one machine. Its text omits the check's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Standby<'a> {
     /// The machine is fit.
     Passed,

@@ -19,7 +19,6 @@ document! {
 
 /// A period in which a schedule applied, but none of its runs started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct EndedSchedule {
     /// The schedule.
     pub schedule: Schedule,

@@ -10,7 +10,6 @@ use leaseward_state::config::hook::HookAction;
 
 /// A reload of a server, requested after the set's files have switched.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct ServerReload {
     /// The server that the set's `reload.server` names.
     pub server: ServerName,

@@ -18,7 +18,6 @@ const MIB: u64 = 1 << 20;
 /// A floating IP address, configured only on the machine where the server runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct VipFile {
     /// IPv4 or IPv6. With a prefix, as in `10.9.0.1/24`, the machine also gets a route to that subnet.
     #[schema(example = "10.0.0.51")]
@@ -78,7 +77,6 @@ pub struct MountFile {
 /// A server lifecycle hook.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "a program as { command = [\"/usr/bin/mount-data\"], timeout = \"10s\" }")]
-#[non_exhaustive]
 pub struct HookFile {
     /// The program and its arguments.
     pub(crate) command: Vec<String>,

@@ -18,7 +18,6 @@ pub struct ReplicaCommand {
 
 /// What a command does. `seen` is the service's `modified` revision on which the leader's decision rests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ReplicaAction {
     /// An operator moves the service, and accepts the loss of the writes that the target lacks.
     Force {
@@ -51,7 +50,6 @@ pub enum ReplicaAction {
 
 /// The result of `follow`, `follow_check` or `position`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum DutyResult {
     /// `follow` succeeded.
     Followed,

@@ -24,7 +24,6 @@ pub struct Preview {
 }
 
 /// A file as a member would have it.
-#[non_exhaustive]
 pub struct PreviewFile {
     /// The path on the member.
     pub path: String,
