@@ -214,7 +214,6 @@ mod tests {
             });
         };
         let put = |key: &str| apply(KvCommand::Txn(Op::Put(Put { key: key.into(), ..Put::default() }).into()).into());
-        apply(Command::RaiseFeatureLevel { to: feature::KEYS, term: Term(1) });
         let hub = Hub::new(published);
         let mut stream = hub.subscribe();
         for (id, key, end) in [(0, "a/", "a0"), (1, "b", ""), (2, "c", "")] {

@@ -318,7 +318,6 @@ mod tests {
     #[test]
     fn waiter_did_not_enter_first_even_after_the_holder_has_left() {
         let mut state = State::default();
-        apply(&mut state, Command::RaiseFeatureLevel { to: feature::KEYS, term: Term(1) });
         let (holder, waiter) = (enqueue(&mut state, "q/a"), enqueue(&mut state, "q/b"));
         assert!(entered_first(state.kv(), &holder));
 

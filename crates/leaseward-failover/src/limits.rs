@@ -18,9 +18,6 @@ pub const ORDER_TAKEN_WITHIN: Duration = Duration::from_secs(2);
 /// Machines that are lost within this time of one another are lost at once.
 pub const MASS_LOSS_WINDOW: Duration = Duration::from_secs(5);
 
-/// Interval at which the wall clock is rechecked while a deadline depends on it, because it can be set.
-pub const WALL_CLOCK_INTERVAL: Duration = Duration::from_secs(10);
-
 /// Machines whose losses are recorded within this many milliseconds of one another were lost together.
 pub const LOST_TOGETHER_MS: u64 = 200;
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::command::Reply;
-use leaseward_state::feature::CLOCK_STEPS;
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, State, Term, UnixMillis};
 use tokio::sync::watch;
@@ -29,9 +28,6 @@ use crate::plan::{LeaderObservations, plan};
 pub trait LeaderClock: Send + 'static {
     /// Returns the time since some fixed moment.
     fn now(&self) -> Duration;
-
-    /// Returns the wall clock, which ends pauses and cordons below feature level 23.
-    fn wall(&self) -> UnixMillis;
 }
 
 /// Runs this node's failover loop until the state is no longer published. Cancel safe.
@@ -68,15 +64,13 @@ pub async fn run(
 
         let mut again = None;
         if let Some(term) = term {
-            // From `CLOCK_STEPS` on, the present is the state's time plus the idle time, so setting the wall clock does
-            // not affect it.
+            // The present is the state's time plus the idle time, so setting the wall clock does not affect it.
             let now = clock.now();
-            let idle = (state.feature_level() >= CLOCK_STEPS).then(|| now.saturating_sub(last_entry.1));
-            let present = idle.map(|idle| UnixMillis(state.now().0.saturating_add(idle.as_millis() as u64)));
-            observed.observe(&state, now, present.unwrap_or_else(|| clock.wall()));
+            let idle = now.saturating_sub(last_entry.1);
+            observed.observe(&state, now, UnixMillis(state.now().0.saturating_add(idle.as_millis() as u64)));
 
             let mut planned = plan(&state, &observed, now, term);
-            end_drains(&mut planned, &state, idle.unwrap_or_default(), term);
+            end_drains(&mut planned, &state, idle, term);
             services.extend(&mut planned, &state, now, term);
             instances.extend(&mut planned, &state, now, term);
             ticks.extend(&mut planned, &state, now, idle, term);

@@ -378,7 +378,7 @@ fn log_segment() {
 fn snapshot_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let snapshots = Snapshots::open(dir.path(), 0x2222).expect("a directory");
-    let mut state = State::default();
+    let mut state = State::empty(leaseward_state::Generation(0));
     for command in [Command::OpenSession { name: "c".into(), ttl_ms: 1_000 }, samples::commands().remove(11)] {
         let entry = leaseward_state::Entry {
             revision: state.revision().next(),

@@ -20,12 +20,6 @@ fn apply(state: &mut State, command: Command) -> Reply {
     reply
 }
 
-fn cluster(level: u32) -> State {
-    let mut state = State::default();
-    apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });
-    state
-}
-
 fn puts(example: bool) -> [(Command, Extension); 4] {
     let (command, if_version) = (vec!["true".to_owned()], None);
     let service = ServiceSpec {
@@ -60,7 +54,7 @@ fn stored(state: &State) -> usize {
 
 #[test]
 fn added_setting_is_versioned_and_an_old_client_cannot_drop_it() {
-    let state = &mut cluster(FEATURE_LEVEL);
+    let state = &mut State::default();
     for ((put, added), (_, cleared)) in puts(true).into_iter().zip(puts(false)) {
         assert_eq!((apply(state, put.clone()), stored(state)), (Reply::Version(1), 0));
         assert_eq!((apply(state, extended(&put, &added)), stored(state)), (Reply::Version(2), 1));
@@ -74,15 +68,15 @@ fn added_setting_needs_its_feature_level_and_its_own_kind_of_put() {
     let (needs, level) = (FEATURE_LEVEL, FEATURE_LEVEL - 1);
     for (put, added) in puts(true) {
         let too_old = Reply::Refused(Refusal::FeatureLevel { needs, level });
-        assert_eq!(apply(&mut cluster(level), extended(&put, &added)), too_old);
+        assert_eq!(apply(&mut State::at_level(level), extended(&put, &added)), too_old);
         let other = extended(&Command::EndPauses { term: Term(1) }, &added);
-        assert_matches!(apply(&mut cluster(needs), other), Reply::Refused(Refusal::Invalid(_)));
+        assert_matches!(apply(&mut State::at_level(needs), other), Reply::Refused(Refusal::Invalid(_)));
     }
 }
 
 #[test]
 fn unprobed_address_is_stored_only_if_the_server_has_it() {
-    let state = &mut cluster(FEATURE_LEVEL);
+    let state = &mut State::default();
     for ip in ["10.0.0.51", "fd00::51"] {
         let added = ServerExtension { unprobed: [ip.parse().unwrap()].into(), ..ServerExtension::default() };
         let put = |ip: &str| {
@@ -106,7 +100,7 @@ fn only_specs_with_added_settings_are_withheld_from_an_old_agent() {
     use crate::order::{Action, Order, OrderedSpec};
     use crate::poll::Respond;
 
-    let state = &mut cluster(FEATURE_LEVEL);
+    let state = &mut State::default();
     for (put, added) in puts(true) {
         apply(state, extended(&put, &added));
     }

@@ -19,6 +19,8 @@ mod restore;
 use self::capability::{Capability, Hooks};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
+use crate::feature::FEATURE_LEVEL;
+use crate::policy::apply::set_initial_policy;
 use crate::record::stored::stored;
 use crate::table::Single;
 use crate::token::{ClusterMillis, Generation, Revision, UnixMillis};
@@ -41,7 +43,7 @@ pub struct Applied {
 macro_rules! capabilities {
     ($($name:ident: $type:ty,)*) => {
         /// Everything the cluster agreed on.
-        #[derive(Debug, Clone, Default)]
+        #[derive(Debug, Clone)]
         pub struct State {
             revision: Revision,
             now: UnixMillis,
@@ -52,6 +54,25 @@ macro_rules! capabilities {
             compacted: Revision,
             touched: records::Touched,
             $(pub(crate) $name: $type,)*
+        }
+
+        impl State {
+            /// Returns the state from which a log is replayed, in a cluster that was restored `generation` times. It
+            /// has no feature level: the log's first entry sets that.
+            #[must_use]
+            pub fn empty(generation: Generation) -> Self {
+                Self {
+                    revision: Revision(0),
+                    now: UnixMillis(0),
+                    elapsed: ClusterMillis(0),
+                    clock: Single::default(),
+                    generation,
+                    feature_level: 0,
+                    compacted: Revision(0),
+                    touched: records::Touched::default(),
+                    $($name: <$type>::default(),)*
+                }
+            }
         }
 
         stored!(State: clock, $($name),*; revision, now, elapsed, generation, feature_level, compacted, touched);
@@ -80,11 +101,21 @@ capabilities! {
     audit: crate::audit::AuditLog,
 }
 
+/// A new cluster at the current feature level, for tests and trial runs. A node starts from [`State::empty`].
+impl Default for State {
+    fn default() -> Self {
+        Self::at_level(FEATURE_LEVEL)
+    }
+}
+
 impl State {
-    /// Returns the state of a cluster that was restored `generation` times, before its first entry.
+    /// Returns a cluster that was created at this feature level, without the entry that set the level. It serves tests
+    /// of the rules by which a stored log is replayed.
     #[must_use]
-    pub fn new(generation: Generation) -> Self {
-        Self { generation, ..Self::default() }
+    pub fn at_level(feature_level: u32) -> Self {
+        let mut state = Self { feature_level, ..Self::empty(Generation(0)) };
+        set_initial_policy(&mut state, feature_level);
+        state
     }
 
     /// Makes a change, and rolls it back if it is refused halfway.

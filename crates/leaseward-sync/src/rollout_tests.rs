@@ -6,7 +6,6 @@ use leaseward_state::command::{OpenMachine, PublishSet, Reply};
 use leaseward_state::config::rollout::{Pin, RolloutAction};
 use leaseward_state::config::spec::{DrainRule, SetSpec};
 use leaseward_state::config::{Digest, ReportPlaces, SetPlaces};
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, Request, SessionId, Term, UnixMillis};
@@ -40,7 +39,7 @@ impl Cluster {
         this
     }
 
-    /// Like [`Self::new`], at the newest feature level, with machines that drain for each version. Only those in
+    /// Like [`Self::new`], with machines that drain for each version. Only those in
     /// `with_version` have version 1.
     fn draining(machines: &[&str], with_version: &[&str], rollout: RolloutRule) -> Self {
         let mut this = Self::first(machines, DrainRule::Always, rollout);
@@ -51,10 +50,9 @@ impl Cluster {
         this
     }
 
-    /// Version 1 is published, at the newest feature level.
+    /// Version 1 is published.
     fn first(machines: &[&str], drain: DrainRule, rollout: RolloutRule) -> Self {
         let mut this = Self { set: app(), state: State::default(), sessions: BTreeMap::new() };
-        this.done(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
         machines.iter().for_each(|machine| this.open(machine));
         let spec = Box::new(SetSpec { rollout, drain, ..SetSpec::default() });
         this.done(Command::PutSet { set: app(), spec, if_version: None });
@@ -66,6 +64,10 @@ impl Cluster {
     fn begin(&mut self, machines: &[&str], spec: SetSpec) {
         self.done(Command::PutSet { set: self.set.clone(), spec: Box::new(spec), if_version: None });
         self.publish();
+        if self.state.set(&self.set).is_some_and(|set| set.rollout.is_some()) {
+            let steer = RolloutAction::Finish;
+            self.done(Command::SteerRollout { set: self.set.clone(), version: 1, steer, by: "ann".into() });
+        }
         self.applied(machines, 1);
         self.publish();
     }

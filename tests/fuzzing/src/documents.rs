@@ -5,7 +5,6 @@ use std::sync::LazyLock;
 
 use leaseward_raft::codec;
 use leaseward_state::doc::Doc;
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::named_polls::NamedPoll;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{ClusterMillis, Command, Entry, State, Term, UnixMillis};
@@ -17,7 +16,7 @@ const TERM: Term = Term(2);
 
 /// The state after those golden commands that delete no record.
 static BASE: LazyLock<State> = LazyLock::new(|| {
-    let empty = apply(&State::default(), Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: TERM });
+    let empty = State::default();
     golden!("command").iter().fold(empty, |state, bytes| {
         let next = apply(&state, codec::decode("command", bytes).expect("a golden command decodes"));
         let keeps_all = state.keys().all(|key| next.record(&key).is_some());

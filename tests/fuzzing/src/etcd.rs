@@ -8,7 +8,6 @@ use leaseward_etcd::messages::{
 };
 use leaseward_etcd::{Format, Splitter, rewrite_authority, transaction};
 use leaseward_raft::codec;
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::kv::{KvCommand, KvError, Op, Put, Txn, TxnOutcome};
 use leaseward_state::{ClusterMillis, Command, Entry, Reply, State, Term, UnixMillis};
 use serde::Serialize;
@@ -45,7 +44,6 @@ const CONNECTION: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\
 /// A store with a lease, some history and a compaction.
 static STORE: LazyLock<State> = LazyLock::new(|| {
     let mut state = State::default();
-    apply(&mut state, Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
     apply(&mut state, KvCommand::Grant { id: 7, ttl: 5 });
     for (key, lease) in [("a", 0), ("b", 7), ("a", 7), ("c", 0)] {
         apply(&mut state, KvCommand::Txn(Op::Put(Put { key: key.into(), lease, ..Put::default() }).into()));

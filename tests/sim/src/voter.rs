@@ -14,9 +14,9 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_raft::postgres::DatabaseModel;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start, StartOptions, Timing, VotingEligibility};
+use leaseward_state::MachineName;
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::order::Order;
-use leaseward_state::{MachineName, UnixMillis};
 use tokio::sync::watch;
 
 use crate::database::Route;
@@ -159,10 +159,6 @@ struct MasterClock {
 impl LeaderClock for MasterClock {
     fn now(&self) -> Duration {
         KernelClock.now().since(self.start) * if self.fast { 1_000 } else { 1 }
-    }
-
-    fn wall(&self) -> UnixMillis {
-        UnixMillis(leaseward_raft::runtime::clock::wall_millis())
     }
 }
 

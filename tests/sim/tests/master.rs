@@ -7,7 +7,6 @@ use std::time::Duration;
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, LeaderClock};
 use leaseward_state::command::OpenMachine;
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::order::Order;
 use leaseward_state::policy::{Pause, Policy};
@@ -215,10 +214,6 @@ impl LeaderClock for SinceNow {
     fn now(&self) -> Duration {
         self.0.elapsed()
     }
-
-    fn wall(&self) -> UnixMillis {
-        UnixMillis(0)
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -373,7 +368,6 @@ async fn node_manager_gets_only_committed_orders() {
 async fn idle_leader_records_cluster_time_until_maintenance_ends() {
     let world = World::new();
     world.inner().began = Some(Instant::now());
-    world.commit(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
     let maintenance = Some(Pause { why: "work".into(), until: Some(UnixMillis(150_000)) });
     world
         .commit(Command::PutPolicy { policy: Box::new(Policy { maintenance, ..Policy::default() }), if_version: None });

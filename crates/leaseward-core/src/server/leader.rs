@@ -19,7 +19,7 @@ use leaseward_os::spawn;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_state::order::Order;
 use leaseward_state::server::{Placement, ServerStatus};
-use leaseward_state::{Code, MachineName, State, UnixMillis};
+use leaseward_state::{Code, MachineName, State};
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -65,10 +65,6 @@ struct MasterClock {
 impl LeaderClock for MasterClock {
     fn now(&self) -> Duration {
         KernelClock.now().since(self.start)
-    }
-
-    fn wall(&self) -> UnixMillis {
-        UnixMillis(leaseward_raft::runtime::clock::wall_millis())
     }
 }
 

@@ -6,7 +6,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use leaseward_state::feature::REPLICAS;
 use leaseward_state::{ServerName, State};
 
 use super::{Member, should_run};
@@ -15,16 +14,12 @@ use super::{Member, should_run};
 pub(crate) struct Priorities<'a> {
     /// Only those above the lowest.
     raised: BTreeMap<&'a ServerName, i32>,
-    /// `None` below the feature level of displacement, and if no server should run.
+    /// `None` if no server should run.
     lowest: Option<i32>,
 }
 
 impl<'a> Priorities<'a> {
     pub(crate) fn new(state: &'a State) -> Self {
-        if state.feature_level() < REPLICAS {
-            return Self::default();
-        }
-
         let enabled = || state.servers().filter(|(_, server)| should_run(server));
         let lowest = enabled().map(|(_, server)| server.spec.priority).min();
         let mut sources: Vec<_> = enabled().filter(|(_, server)| Some(server.spec.priority) > lowest).collect();

@@ -2,11 +2,10 @@
 //!
 //! Invariant: running members are stopped only for a machine that suits the whole group.
 
-use leaseward_state::feature::REPLICAS;
 use leaseward_state::server::{Cause, Placement, Server, Wanted, retrying};
 use leaseward_state::{MachineName, State};
 
-use super::{describe_unfit, exhausted, retry};
+use super::{describe_unfit, retry};
 use crate::placement::{Load, Member, Unfit, check_joining, failures_on, last_failure, rank, should_run};
 
 /// What a group needs.
@@ -74,12 +73,6 @@ pub(super) fn evaluate<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> 
         }
 
         let (to, cause) = match &server.placement {
-            // Below this feature level the member is given up, so a move would not help it.
-            Placement::Unplaced { next: None }
-                if state.feature_level() < REPLICAS && exhausted(state, server).is_some() =>
-            {
-                continue;
-            }
             // The member could not start after a move, so the whole group moves back.
             Placement::Unplaced { next: Some(next) }
                 if next.cause == Cause::RolledBack

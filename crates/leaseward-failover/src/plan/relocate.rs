@@ -12,7 +12,7 @@ use leaseward_state::{Command, MachineName, ServerName, State, Term, UnixMillis}
 
 use super::companions::could_leave;
 use super::{LeaderObservations, Plan, was_lost_with_most};
-use crate::limits::{QUARANTINED_PERCENT_MAX, WALL_CLOCK_INTERVAL};
+use crate::limits::QUARANTINED_PERCENT_MAX;
 use crate::placement::{Load, Member, Unfit, choose, failures_on, has_healthy_links, members, preference, preferred};
 
 /// Records since when servers could fail back, or leave a faulty link or a failing preference check.
@@ -105,8 +105,7 @@ pub(super) fn end_pauses(state: &State, observed: &LeaderObservations, plan: &mu
     let deadlines = cordons.chain(pauses).chain(state.policy().maintenance.as_ref().and_then(|pause| pause.until));
     let Some(next) = deadlines.min() else { return };
     match next.0.checked_sub(observed.wall.0).filter(|left| *left > 0) {
-        // Below feature level 23, this is the wall clock, which can be set.
-        Some(left) => plan.schedule_round(Duration::from_millis(left).min(WALL_CLOCK_INTERVAL)),
+        Some(left) => plan.schedule_round(Duration::from_millis(left)),
         None => plan.commands.push(Command::EndPauses { term }),
     }
 }

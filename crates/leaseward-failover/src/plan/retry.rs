@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use leaseward_state::feature::REPLICAS;
 use leaseward_state::server::{Cause, Placement, retrying};
 use leaseward_state::{MachineName, State};
 
@@ -17,8 +16,7 @@ use crate::placement::{
 /// Returns whether a server has just failed beyond its budget, so that only untried machines remain for it.
 pub(super) fn is_over_budget(state: &State, (name, server): Member<'_>) -> bool {
     let Placement::Unplaced { next } = &server.placement else { return false };
-    state.feature_level() >= REPLICAS
-        && should_run(server)
+    should_run(server)
         && next.as_ref().is_none_or(|next| next.cause == Cause::Crashed)
         && last_failure(server).is_some()
         && exhausted(state, server).is_some()

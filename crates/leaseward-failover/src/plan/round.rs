@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::command::Assign;
-use leaseward_state::feature::REPLICAS;
 use leaseward_state::rules::SafetyRule;
 use leaseward_state::server::{
     Cause, Destination, FenceProof, HookStep, Placement, Violation, Wanted, held_on, is_retried, resumes_on, retrying,
@@ -97,7 +96,7 @@ impl<'a> Round<'a> {
         *self.may_make_room.get_or_init(|| {
             let can_conflict = state.machines().any(|(_, machine)| machine.profile.capacity.is_some())
                 || state.servers().any(|(_, server)| !server.spec.apart_from.is_empty());
-            can_conflict && state.feature_level() >= REPLICAS && !SafetyRule::MakeRoom.is_disabled()
+            can_conflict && !SafetyRule::MakeRoom.is_disabled()
         })
     }
 
@@ -272,7 +271,7 @@ impl<'a> Round<'a> {
         }
 
         // Without a limit, the server is only reported as failed, and the next round retries it.
-        let out_of_attempts = self.out_of_attempts((name, server), is_sent);
+        let out_of_attempts = self.out_of_attempts((name, server));
         if let Some(why) = out_of_attempts.clone().filter(|_| is_retried(state, &server.spec.restart)) {
             recover::declare_failed(self, (name, server), why);
             return Ok(());
@@ -376,13 +375,10 @@ impl<'a> Round<'a> {
     }
 
     /// Returns why a server has failed: it has failed too often, and no eligible machine is left to try.
-    fn out_of_attempts(&mut self, member: Member<'_>, is_sent: bool) -> Option<String> {
+    fn out_of_attempts(&mut self, member: Member<'_>) -> Option<String> {
         let state = self.state;
         let (name, server) = member;
         let reason = exhausted(state, server)?;
-        if state.feature_level() < REPLICAS {
-            return (!is_sent).then_some(reason);
-        }
 
         // An untried machine still counts if displacing other servers would free capacity on it.
         let is_over = retry::is_over_budget(state, member)

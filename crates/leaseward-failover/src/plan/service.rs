@@ -10,7 +10,6 @@ pub(crate) mod retry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_state::feature::REPLICAS;
 use leaseward_state::limits::SERVICE_STABLE_MS;
 use leaseward_state::server::{Placement, Wanted, failure_of, stop_time};
 use leaseward_state::service::{MigrationPolicy, Service, ServiceAction, service_is_retried};
@@ -95,7 +94,7 @@ pub(crate) fn next_step(
         // A planned move avoids a failed target for a while. Cluster time advances only with entries.
         Some(_) => {
             let is_stable = state.elapsed().0 >= activation.active_since?.0 + SERVICE_STABLE_MS;
-            let avoids = state.feature_level() >= REPLICAS && !is_stable && !service.failures.is_empty();
+            let avoids = !is_stable && !service.failures.is_empty();
             return avoids.then(|| (Duration::from_millis(SERVICE_STABLE_MS + 1_000), Command::tick(term)));
         }
     };

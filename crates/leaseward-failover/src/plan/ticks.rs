@@ -15,9 +15,8 @@ pub(crate) struct TickPlanner {
 }
 
 impl TickPlanner {
-    /// Adds the ticks that are due, and a round for the next one. `idle` is the time since the last entry, at the feature
-    /// levels that count it.
-    pub(crate) fn extend(&mut self, plan: &mut Plan, state: &State, now: Duration, idle: Option<Duration>, term: Term) {
+    /// Adds the ticks that are due, and a round for the next one. `idle` is the time since the last entry.
+    pub(crate) fn extend(&mut self, plan: &mut Plan, state: &State, now: Duration, idle: Duration, term: Term) {
         let until_restore = state.restore_wait().map(|left| {
             let due = *self.restore_due.get_or_insert(now + left.min(RESTORE_WAIT_TICK));
             due.saturating_sub(now)
@@ -28,10 +27,10 @@ impl TickPlanner {
 
         // The waits for the first results of standby and unit checks.
         let until_checks = state.standby_wait().into_iter().chain(unit_wait(state)).min();
-        let until_checks = until_checks.map(|left| left.saturating_sub(idle.unwrap_or_default()));
+        let until_checks = until_checks.map(|left| left.saturating_sub(idle));
 
         // An entry records the progress of windows and deadlines, so that a restart of all nodes repeats little of them.
-        let until_progress = idle.map(|idle| PERIOD_TICK.saturating_sub(idle));
+        let until_progress = Some(PERIOD_TICK.saturating_sub(idle));
         let until_progress = until_progress.filter(|left| !left.is_zero() || state.has_running_periods());
 
         for left in [until_restore, until_checks, until_progress].into_iter().flatten() {
@@ -46,17 +45,11 @@ impl TickPlanner {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_state::feature::FEATURE_LEVEL;
     use leaseward_state::{ClusterMillis, Entry, UnixMillis};
 
     use super::*;
 
-    fn planned(
-        ticks: &mut TickPlanner,
-        state: &State,
-        now: Duration,
-        idle: Option<Duration>,
-    ) -> (usize, Option<Duration>) {
+    fn planned(ticks: &mut TickPlanner, state: &State, now: Duration, idle: Duration) -> (usize, Option<Duration>) {
         let mut plan = Plan::default();
         ticks.extend(&mut plan, state, now, idle, Term(1));
         (plan.commands.len(), plan.again)
@@ -65,23 +58,21 @@ mod tests {
     #[test]
     fn idle_cluster_is_checked_once_and_gets_no_entry() {
         let (mut ticks, state, second) = (TickPlanner::default(), State::default(), Duration::from_secs(1));
-        assert_eq!(planned(&mut ticks, &state, second, Some(second)), (0, Some(PERIOD_TICK - second)));
-        assert_eq!(planned(&mut ticks, &state, second, Some(PERIOD_TICK)), (0, None));
+        assert_eq!(planned(&mut ticks, &state, second, second), (0, Some(PERIOD_TICK - second)));
+        assert_eq!(planned(&mut ticks, &state, second, PERIOD_TICK), (0, None));
     }
 
     #[test]
     fn wait_after_a_restore_gets_an_entry_at_each_interval() {
         let mut state = State::default();
-        let level = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) };
-        for command in [level, Command::OpenSession { name: "job".into(), ttl_ms: 3_600_000 }] {
-            let (revision, at, elapsed) = (state.revision().next(), UnixMillis(0), ClusterMillis(0));
-            state.apply(&Entry { revision, term: Term(1), at, elapsed, request: command.into() });
-        }
+        let request = Command::OpenSession { name: "job".into(), ttl_ms: 3_600_000 }.into();
+        let (revision, at, elapsed) = (state.revision().next(), UnixMillis(0), ClusterMillis(0));
+        state.apply(&Entry { revision, term: Term(1), at, elapsed, request });
         state.begin_restore_wait();
         let mut ticks = TickPlanner::default();
 
         let half = RESTORE_WAIT_TICK / 2;
-        let rounds = [0, 1, 2, 3].map(|halves| planned(&mut ticks, &state, half * halves, None));
+        let rounds = [0, 1, 2, 3].map(|halves| planned(&mut ticks, &state, half * halves, Duration::ZERO));
         assert_eq!(rounds, [(0, Some(2 * half)), (0, Some(half)), (1, None), (0, Some(2 * half))]);
     }
 }

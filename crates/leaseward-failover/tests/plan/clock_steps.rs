@@ -1,21 +1,18 @@
 //! Tests that steps of the leader's wall clock change no window and no deadline.
 
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{FenceLevel, RestartPolicy};
-use leaseward_state::{Command, State, Term, UnixMillis};
+use leaseward_state::{State, Term, UnixMillis};
 
 use crate::world::{World, server};
 
 const DAY: u64 = 86_400_000;
-const UPGRADE: Command = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) };
 
 /// Runs a test with each pattern of steps. The test calls its second argument to step the clock.
 fn with_steps(test: impl Fn(&mut World, &dyn Fn(&mut World))) {
     for days in [vec![11], vec![9], vec![11, 10], vec![9, 10], [12, 7].repeat(150)] {
         let mut world = World::default();
         world.wall_ahead = 10 * DAY;
-        world.apply(UPGRADE);
         world.machine_with("m1", |profile| profile.start_slots = 1);
         test(&mut world, &|world| {
             for day in &days {
@@ -107,14 +104,14 @@ fn a_placement_keeps_its_age_for_start_slots_and_poison_detection() {
 }
 
 #[test]
-fn upgrade_or_restore_corrects_a_future_time() {
-    let mut world = World::default();
+fn upgrade_from_level_22_or_restore_corrects_a_future_time() {
+    let mut world = World::at_level(22);
     world.wall_ahead = DAY;
     world.clock(0);
     world.wall_ahead = 0;
     let maintenance = pause(&world, 3_000);
     world.policy(|policy| policy.maintenance = maintenance);
-    world.apply(UPGRADE);
+    world.finish_upgrade();
     assert_eq!(world.state.now(), UnixMillis(DAY), "earlier levels keep the greatest stamp");
     let restored = world.state.restored(UnixMillis(7)).unwrap();
     assert_eq!(restored.policy().maintenance.as_ref().unwrap().until, Some(UnixMillis(3_007)));

@@ -4,7 +4,6 @@ use std::assert_matches;
 
 use leaseward_failover::predict::predict;
 use leaseward_state::command::Assign;
-use leaseward_state::feature::PROOFS;
 use leaseward_state::poll::Respond;
 use leaseward_state::server::{Cause, FenceLevel, Mount, OcfResource, ServerExtension, ServerKind, ServerSpec, Wanted};
 use leaseward_state::unit::{DiskIdentity, FoundMount, MountStatus, ReportMounts, UnitsPoll, unit_wait};
@@ -115,15 +114,14 @@ fn spec_with_another_servers_disk_is_refused_in_any_spelling() {
 #[test]
 fn stored_pair_is_a_conflict_and_runs_once_before_and_after_the_upgrade() {
     for is_upgraded in [false, true] {
-        let mut world = World::default();
-        world.apply(Command::RaiseFeatureLevel { to: PROOFS - 1, term: Term(1) });
+        let mut world = World::at_level(30);
         for name in ["m1", "m2", "m3"] {
             world.machine(name, FenceLevel::F2);
         }
         define(&mut world, "a", "/dev/vg/x", "m1 m2");
         define(&mut world, "b", "/dev/mapper/vg-x", "m2 m1");
         if is_upgraded {
-            world.apply(Command::RaiseFeatureLevel { to: PROOFS, term: Term(1) });
+            world.finish_upgrade();
         }
 
         assert_eq!(settle(&mut world), "+a@m1");

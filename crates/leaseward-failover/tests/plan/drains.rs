@@ -13,7 +13,6 @@ use crate::world::{World, machine, machines, ms, server};
 /// Each server runs on its machine, and may also run on `spare`.
 fn running(servers: &[(&str, &str)]) -> World {
     let mut world = World::default();
-    world.apply(Command::RaiseFeatureLevel { to: 23, term: Term(1) });
     for name in ["m1", "m2", "spare"] {
         world.machine(name, FenceLevel::F2);
     }

@@ -164,15 +164,14 @@ fn a_mount_that_a_failed_start_has_not_adopted_is_still_a_stray() {
 }
 
 #[test]
-fn an_upgrade_checks_the_disks_of_existing_servers_without_delaying_them() {
-    let mut world = World::default();
-    world.apply(Command::RaiseFeatureLevel { to: 28, term: Term(1) });
+fn upgrade_from_level_28_checks_the_disks_of_existing_servers_without_delaying_them() {
+    let mut world = World::at_level(28);
     for name in ["m1", "m2", "m3"] {
         world.machine(name, FenceLevel::F2);
     }
     world.server("db", with_disk);
     assert!(UnitsPoll(machine("m2")).respond(&world.state).1.devices.is_empty());
-    world.apply(Command::RaiseFeatureLevel { to: 29, term: Term(1) });
+    world.finish_upgrade();
     assert_eq!(world.converge(), "+db@m1");
     report(&mut world, "m1:u m2:u!");
     assert_eq!(strays(&world), "m2");

@@ -1,7 +1,6 @@
 //! What outlives its processes moves only on a proof, and a machine that cannot end a server is reset.
 
 use leaseward_state::command::ServerReport;
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::{MachineCommand, ResetObstacle, ResetStep};
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{
@@ -31,7 +30,6 @@ fn hook(spec: &mut ServerSpec, step: HookStep) {
 /// Returns a world in which `db` runs on `m1`, with a `grace` of 30 s.
 fn running(watchdog_ms: Option<u64>, change: impl FnOnce(&mut ServerSpec)) -> World {
     let mut world = World::default();
-    world.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
     let fence = if watchdog_ms.is_some() { FenceLevel::F4 } else { FenceLevel::F2 };
     for name in ["m1", "m2"] {
         world.machine_with(name, |profile| (profile.fence, profile.watchdog_ms) = (fence, watchdog_ms));
@@ -149,10 +147,10 @@ fn new_hooks_succeed_only_with_0_and_stored_ones_keep_their_codes() {
         let hook = &world.state.server(&server("db")).expect("it exists").spec.hooks[&step];
         hook.success_codes().unwrap_or_else(|| step.unlisted_success_codes().to_vec())
     };
-    let mut world = World::default();
+    let mut world = World::at_level(30);
     let steps = [HookStep::PreStart, HookStep::Fence, HookStep::PostStop];
     world.server("db", |spec| steps[..2].iter().for_each(|step| hook(spec, *step)));
-    world.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
+    world.finish_upgrade();
     world.server("db", |spec| steps.iter().for_each(|step| hook(spec, *step)));
     assert_eq!(steps.map(|step| codes(&world, step)), [vec![0, 4], vec![0], vec![0]]);
 }

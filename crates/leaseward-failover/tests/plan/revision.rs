@@ -1,9 +1,8 @@
 //! Tests that running servers follow changes of candidates, labels and anti-affinity.
 
 use leaseward_failover::Obstacles;
-use leaseward_state::feature::REPLICAS;
+use leaseward_state::Command;
 use leaseward_state::label::LabelChange;
-use leaseward_state::{Command, Term};
 
 use crate::displacement::pause;
 use crate::run::relate;
@@ -100,13 +99,12 @@ fn many_moves_keep_to_the_start_limit() {
 }
 
 #[test]
-fn an_upgrade_moves_nothing() {
-    let mut world = World::default();
-    world.apply(Command::RaiseFeatureLevel { to: REPLICAS - 1, term: Term(1) });
+fn upgrade_from_level_23_moves_nothing() {
+    let mut world = World::at_level(23);
     ["m1", "m2", "m3"].into_iter().for_each(|name| world.machine_with(name, |_| ()));
     world.add("a", 0, 1, &["m1"]);
     assert_eq!(world.add("a", 0, 1, &["m2"]), "");
-    world.apply(Command::RaiseFeatureLevel { to: REPLICAS, term: Term(1) });
+    world.finish_upgrade();
     let world = &mut world.reload();
     assert_eq!(world.add("a", 5, 1, &["m2"]), "");
     assert!(warning(world, "a").contains("predates feature level 24"));

@@ -39,10 +39,9 @@ impl World {
         );
     }
 
-    /// Returns a cluster at the newest feature level, whose machines m1 to m3 each have one start slot.
+    /// Returns a cluster whose machines m1 to m3 each have one start slot.
     pub(crate) fn with_three_machines() -> Self {
         let mut world = Self::default();
-        world.apply(Command::RaiseFeatureLevel { to: leaseward_state::feature::FEATURE_LEVEL, term: Term(1) });
         for name in ["m1", "m2", "m3"] {
             world.machine_with(name, |profile| profile.start_slots = 1);
         }

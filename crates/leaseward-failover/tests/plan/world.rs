@@ -9,6 +9,7 @@ use leaseward_failover::predict::predict;
 use leaseward_failover::validate::misfit;
 use leaseward_state::command::{OpenMachine, PublishSet, ServerReport};
 use leaseward_state::config::{Digest, SyncState};
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::policy::{Pause, Policy};
 use leaseward_state::server::{
@@ -60,6 +61,16 @@ impl Rng {
 }
 
 impl World {
+    /// Returns a cluster of an earlier feature level.
+    pub(crate) fn at_level(level: u32) -> Self {
+        Self { state: State::at_level(level), ..Self::default() }
+    }
+
+    /// Raises the feature level to the current one.
+    pub(crate) fn finish_upgrade(&mut self) {
+        assert_eq!(self.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }), Reply::Done);
+    }
+
     pub(crate) fn apply(&mut self, command: Command) -> Reply {
         let reply = self.apply_unchecked(command);
         self.state.check_invariants().expect("the state is consistent");

@@ -2,7 +2,6 @@
 
 use leaseward_core::internal::check_zone;
 use leaseward_core::internal::problems::{check_timeout_warning, reload_warning_among};
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::lease::LeaseCommand;
 use leaseward_state::notify::NotifyCommand;
 use leaseward_state::service::ServiceAction;
@@ -40,9 +39,7 @@ fn parse<T: std::str::FromStr<Err = BadName>>(name: &str) -> Result<T, Box<Probl
 
 impl Scratch {
     pub(super) fn new() -> Self {
-        let mut scratch = Self { state: State::default(), is_linking: false };
-        scratch.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: TERM }).expect("a new state has level 0");
-        scratch
+        Self { state: State::default(), is_linking: false }
     }
 
     fn apply(&mut self, command: Command) -> Result<(), Box<Problem>> {

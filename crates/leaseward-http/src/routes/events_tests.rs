@@ -77,7 +77,7 @@ fn events_of_one_entry_are_not_split() {
         meta: BTreeMap::new(),
     };
     let open_and_acquire = Command::AcquireOpening { name: "c".into(), ttl_ms: 3_000, acquire };
-    for (revision, command) in [(2, Command::RaiseFeatureLevel { to: 1, term: Term(1) }), (3, open_and_acquire)] {
+    for (revision, command) in [(2, Command::OpenSession { name: "b".into(), ttl_ms: 3_000 }), (3, open_and_acquire)] {
         state.apply(&entry(revision, command));
     }
     let found = newest(&state, &Filter::default(), None, 1);

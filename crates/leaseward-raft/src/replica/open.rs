@@ -97,7 +97,7 @@ pub(crate) async fn stores(
                     "entries up to {purged} were purged, and no snapshot that covers them is readable"
                 ))));
             }
-            (None, None) => (AppliedTo::default(), State::new(Generation(identity.generation))),
+            (None, None) => (AppliedTo::default(), State::empty(Generation(identity.generation))),
         };
         let (applied, current) = fill_in_own_info(identity.node, &own_info, applied, &state, current, &snapshots)
             .map_err(|error| StartError::Core(error.to_string()))?;

@@ -255,6 +255,7 @@ async fn run_simulated(shared: Arc<Shared>, mut target: Target) {
 
 #[cfg(test)]
 mod tests {
+    use leaseward_state::Generation;
     use leaseward_state::kv::{KvCommand, Op, Put};
     use leaseward_state::{ClusterMillis, Command, Entry, SessionId, Term, UnixMillis};
 
@@ -308,7 +309,7 @@ mod tests {
 
     #[test]
     fn an_outdated_store_frees_its_state_and_is_replaced_whole() {
-        let (mut store, mut state) = (crate::storage::store::MemoryStore::default(), State::default());
+        let (mut store, mut state) = (crate::storage::store::MemoryStore::default(), State::empty(Generation(0)));
         apply(&mut state, open());
         store.replace_from(&mut state.records(), &AppliedTo::default()).unwrap();
         let stored = Arc::new(state.clone());
@@ -330,8 +331,8 @@ mod tests {
 
     #[test]
     fn large_values_delay_the_write_and_are_stored_in_several_batches() {
-        let (dir, mut state, mut pending) = (tempfile::tempdir().unwrap(), State::default(), None);
-        apply(&mut state, Command::RaiseFeatureLevel { to: leaseward_state::feature::KEYS, term: Term(1) });
+        let (dir, mut state, mut pending) = (tempfile::tempdir().unwrap(), State::empty(Generation(0)), None);
+        apply(&mut state, Command::RaiseFeatureLevel { to: leaseward_state::feature::FEATURE_LEVEL, term: Term(1) });
         for number in 0..6 {
             let put = Put { key: "key".into(), value: vec![number; 1 << 20].into(), ..Put::default() };
             apply(&mut state, KvCommand::Txn(Op::Put(put).into()).into());
@@ -339,7 +340,10 @@ mod tests {
             pending = Some(Pending::merge(pending, Arc::new(state.clone()), AppliedTo::default(), touched));
         }
         assert!(pending.as_ref().unwrap().delay() > Duration::from_secs(5));
-        let mut target = Target { store: Box::new(SledStore::open(dir.path()).unwrap()), stored: Some(Arc::default()) };
+        let mut target = Target {
+            store: Box::new(SledStore::open(dir.path()).unwrap()),
+            stored: Some(State::empty(Generation(0)).into()),
+        };
         assert!(target.write(pending.unwrap()));
         let loaded = State::restore(target.store.load().unwrap().unwrap().1).unwrap();
         assert!(loaded.records().eq(state.records()));
@@ -347,15 +351,15 @@ mod tests {
 
     #[test]
     fn record_created_and_deleted_is_not_written() {
-        let mut state = State::default();
+        let mut state = State::empty(Generation(0));
         apply(&mut state, open());
         apply(&mut state, Command::EndSession { session: SessionId(1) });
-        assert_eq!(changes(&State::default(), &state, sessions(2).into_iter()).next(), None);
+        assert_eq!(changes(&State::empty(Generation(0)), &state, sessions(2).into_iter()).next(), None);
     }
 
     #[test]
     fn the_store_ends_with_the_last_state_whether_or_not_keys_were_tracked() {
-        let (dir, mut state) = (tempfile::tempdir().unwrap(), State::default());
+        let (dir, mut state) = (tempfile::tempdir().unwrap(), State::empty(Generation(0)));
         for (session, is_tracked) in [(9, true), (1, false), (3, true)] {
             let store = Box::new(SledStore::open(dir.path()).unwrap());
             let (writer, thread) = StoreWriter::start(store, Arc::new(state.clone()));

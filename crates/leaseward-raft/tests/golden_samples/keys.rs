@@ -4,7 +4,7 @@ use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::command::create_token;
 use leaseward_state::kv::*;
 use leaseward_state::record::{Record, RecordKey};
-use leaseward_state::{ClusterMillis, Command, Entry, State, Term, UnixMillis, feature};
+use leaseward_state::{ClusterMillis, Command, Entry, State, Term, UnixMillis};
 
 use super::{access_token, token_name};
 
@@ -57,8 +57,8 @@ pub(crate) fn commands() -> Vec<Command> {
 
 /// Returns the documents that the commands leave.
 pub(crate) fn records() -> Vec<(RecordKey, Record)> {
-    let (mut state, term) = (State::default(), Term(1));
-    for command in [Command::RaiseFeatureLevel { to: feature::KEYS, term }].into_iter().chain(commands()) {
+    let (mut state, term) = (State::empty(leaseward_state::Generation(0)), Term(1));
+    for command in [Command::RaiseFeatureLevel { to: 25, term }].into_iter().chain(commands()) {
         let (revision, ms) = (state.revision().next(), state.revision().0 * 5_000);
         state.apply(&Entry { revision, term, at: UnixMillis(ms), elapsed: ClusterMillis(ms), request: command.into() });
     }

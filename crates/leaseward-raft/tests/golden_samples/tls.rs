@@ -295,7 +295,7 @@ pub(crate) fn all_records() -> Vec<Record> {
         declared: [("b".into(), "2".into())].into(),
         overrides: [("a".into(), Some("1".into())), ("b".into(), None)].into(),
     })));
-    let mut restored = leaseward_state::State::default();
+    let mut restored = leaseward_state::State::empty(leaseward_state::Generation(0));
     restored.begin_restore_wait();
     all.extend(restored.records().map(|(_, record)| record).filter(|record| matches!(record, Record::Doc(_))));
     all

@@ -37,7 +37,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         };
         let snapshots = Snapshots::open(&dir.path().join("snapshots"), 1).expect("a directory");
         let (machine, _, _) =
-            StateMachine::new(State::new(Generation(0)), AppliedTo::default(), snapshots, None, store);
+            StateMachine::new(State::empty(Generation(0)), AppliedTo::default(), snapshots, None, store);
         Ok((dir, LogStore::new(writer, recovered), machine))
     }
 }

@@ -7,8 +7,7 @@ use crate::command::named::NamedCommand;
 use crate::config::links::Links;
 use crate::config::spec::SetHook;
 use crate::feature::{
-    ANY_LINKS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, REPORTS_NAME_TERMS, SAFEGUARDS, SERVER_OPTIONS,
-    TIMERS_AND_SERVICES,
+    ANY_LINKS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SAFEGUARDS, SERVER_OPTIONS, TIMERS_AND_SERVICES,
 };
 use crate::server::{FenceEarned, FenceLevel};
 use crate::tls::TlsChange;
@@ -152,7 +151,7 @@ impl Command {
         self.find_in_parts(&|info| info.delay_ms.filter(|(_, ms)| *ms > max_ms))
     }
 
-    /// Returns the feature level that this command came with.
+    /// Returns the feature level that this command came with, or 0 if the first release had it.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
@@ -164,10 +163,8 @@ impl Command {
             Self::Timer(_) => TIMERS_AND_SERVICES,
             Self::LabelMachine { .. } => LABEL_OVERRIDES,
             Self::ChangeToken { token: Some(token), .. } if token.roles.contains(&Role::Metrics) => PRINCIPALS,
-            Self::AcquireOpening { .. } | Self::ChangeToken { .. } => 1,
             Self::ReportNetwork { .. } => SERVER_OPTIONS,
             Self::Service(_) => TIMERS_AND_SERVICES,
-            Self::ReportSyncUnder { .. } => REPORTS_NAME_TERMS,
             Self::PutServer { spec, .. } if spec.has_options() => SERVER_OPTIONS,
             Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {
                 HOOK_SUCCESS_CODES

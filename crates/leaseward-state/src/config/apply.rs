@@ -18,7 +18,6 @@ use crate::config::inputs::rights::prune_rights;
 use crate::config::render_inputs::{RenderInputs, ReportContext};
 use crate::config::set::{ConfigSet, ForgottenSet, MemberReport};
 use crate::event::Event;
-use crate::feature::{MACHINE_REMOVAL_UNPINS, NO_VERSION_REUSE, REMOVALS_ARE_NOTIFIED, RESTORE_OFFSETS_NEW_SETS};
 use crate::limits::{
     ATOMIC_COMMANDS_MAX, DELTA_BYTES_MAX, FILES_MAX, REMOVED_SETS_MAX, RESTORE_SKIPPED_VERSIONS, SET_BYTES_MAX,
     SETS_MAX, TEXT_BYTES_MAX,
@@ -170,7 +169,7 @@ fn add_version(state: &mut State, publish: &PublishSet, author: &str, message: &
 /// Returns a set's first version number. It exceeds those of a removed set of the same name, and any that members may
 /// have received after the backup from which this cluster was restored.
 fn first_version_number(state: &mut State, name: &SetName) -> u64 {
-    let restores = if state.feature_level() >= RESTORE_OFFSETS_NEW_SETS { u64::from(state.generation().0) } else { 0 };
+    let restores = u64::from(state.generation().0);
     let removed_head = state.config.removed.remove(name).map_or(0, |set| set.head);
     (restores * RESTORE_SKIPPED_VERSIONS).max(removed_head) + 1
 }
@@ -196,13 +195,11 @@ fn keep_version(state: &mut State, name: &SetName, set: &mut ConfigSet, version:
 pub(crate) fn remove_set(state: &mut State, name: &SetName, events: &mut Vec<Event>) -> Outcome {
     let set = state.config.sets.all.remove(name).ok_or_else(|| not_found("config", name))?;
 
-    if state.feature_level() >= REMOVALS_ARE_NOTIFIED {
-        let members: Vec<_> = state.members_of(name, &set).map(|(machine, _)| machine.clone()).collect();
-        for machine in members {
-            state.machines.orders_changed(&machine, state.revision());
-        }
+    let members: Vec<_> = state.members_of(name, &set).map(|(machine, _)| machine.clone()).collect();
+    for machine in members {
+        state.machines.orders_changed(&machine, state.revision());
     }
-    if state.feature_level() >= NO_VERSION_REUSE && set.head > 0 {
+    if set.head > 0 {
         record_removed_set(state, name, set.head);
     }
 
@@ -273,12 +270,10 @@ fn remove_member(state: &mut State, name: &MachineName, events: &mut Vec<Event>)
     state.config.syncs.remove_where(|(_, machine), _| machine == name);
     state.config.places.remove(name);
     // Otherwise the pins would apply to the next machine of this name.
-    if state.feature_level() >= MACHINE_REMOVAL_UNPINS {
-        let pinning = state.sets().filter(|(_, set)| set.pins.contains_key(&Some(name.clone())));
-        for set in pinning.map(|(set, _)| set.clone()).collect::<Vec<_>>() {
-            // The set and the machine exist, so this is not refused.
-            pin_set(state, &set, Some(name), None, events).ok();
-        }
+    let pinning = state.sets().filter(|(_, set)| set.pins.contains_key(&Some(name.clone())));
+    for set in pinning.map(|(set, _)| set.clone()).collect::<Vec<_>>() {
+        // The set and the machine exist, so this is not refused.
+        pin_set(state, &set, Some(name), None, events).ok();
     }
 }
 

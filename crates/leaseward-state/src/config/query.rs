@@ -18,7 +18,6 @@ use crate::config::program::ProgramSync;
 use crate::config::render_inputs::{RenderInputs, StaleReason};
 use crate::config::rollout::{Rollout, WantedSet};
 use crate::config::set::ConfigSet;
-use crate::feature::{PINS_HOLD_ROLLOUT, SETS_REQUIRE_AGENT};
 use crate::machine::Machine;
 use crate::name::{MachineName, SetName};
 use crate::state::State;
@@ -158,7 +157,7 @@ impl State {
         let is_held_back =
             pinned.len() >= free.len() || pinned.iter().any(|(machine, _)| rollout.released.contains(*machine));
         rollout.halted.is_none()
-            && !(is_held_back && self.feature_level() >= PINS_HOLD_ROLLOUT)
+            && !is_held_back
             && rollout.forgiven.is_empty()
             && !rollout.released.is_empty()
             && self.failed_members(name, rollout).is_empty()
@@ -172,8 +171,7 @@ impl State {
         set: &'a ConfigSet,
     ) -> impl Iterator<Item = (&'a MachineName, &'a Machine)> {
         let keeps_sets = move |machine_name: &MachineName, machine: &Machine| {
-            self.feature_level() < SETS_REQUIRE_AGENT
-                || !machine.profile.may_have_control_script()
+            !machine.profile.may_have_control_script()
                 // A Leaseward agent without privileges.
                 || self.sync(name, machine_name).is_some()
         };

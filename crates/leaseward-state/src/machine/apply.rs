@@ -16,7 +16,7 @@ use super::command::MachineCommand;
 use super::{Cordon, Machine, Machines};
 use crate::command::{OpenMachine, Outcome, Reply};
 use crate::event::Event;
-use crate::feature::{INCARNATIONS_COUNTED, PROFILE_UPDATES, REBOOTS_NEED_BOOT_IDS, SAFEGUARDS};
+use crate::feature::{REBOOTS_NEED_BOOT_IDS, SAFEGUARDS};
 use crate::limits::{LOSSES_KEPT_MAX, MACHINES_MAX, META_BYTES_MAX, SESSIONS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::stored;
@@ -94,7 +94,7 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
         && state.session(session).is_some_and(|session| session.ttl_ms == open.ttl_ms || has_changed_ttl)
     {
         let profile = declare_profile(state, &open.machine, &open.profile);
-        if state.feature_level() >= PROFILE_UPDATES && machine.profile != profile {
+        if machine.profile != profile {
             update_profile(state, &open.machine, Machine { profile, ..Machine::clone(machine) });
         }
         return Ok(Reply::Session(session));
@@ -124,8 +124,7 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     }
 
     // Within one boot, only a successor of the last run knows which processes that run left behind.
-    let follows = existing.as_ref().is_none_or(|machine| open.incarnation.follows(&machine.incarnation))
-        || state.feature_level() < INCARNATIONS_COUNTED;
+    let follows = existing.as_ref().is_none_or(|machine| open.incarnation.follows(&machine.incarnation));
     if !follows && old.is_some() {
         return Err(Refusal::InUse {
             kind: "machine".into(),

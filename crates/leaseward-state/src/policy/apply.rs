@@ -151,14 +151,21 @@ pub(crate) fn end_pauses(state: &mut State, events: &mut Vec<Event>) -> Outcome 
     Ok(Reply::Done)
 }
 
+/// Gives a new cluster the defaults of its feature level.
+pub(crate) fn set_initial_policy(state: &mut State, level: u32) {
+    if level >= SAFE_AT_CREATION {
+        state.policy.initial_level.insert((), level);
+        state.policy.current.edit().voters_min = VOTERS_MIN_DEFAULT;
+    }
+}
+
 pub(crate) fn raise_feature_level(state: &mut State, to: u32, events: &mut Vec<Event>) -> Outcome {
     if to < state.feature_level() {
         return Err(Refusal::Outdated(format!("the feature level is already {}", state.feature_level())));
     }
     // The first entry of a cluster sets its level.
-    if state.revision() == Revision(1) && to >= SAFE_AT_CREATION {
-        state.policy.initial_level.insert((), to);
-        state.policy.current.edit().voters_min = VOTERS_MIN_DEFAULT;
+    if state.revision() == Revision(1) {
+        set_initial_policy(state, to);
     }
     if to >= SAFE_DEFAULTS
         && let Some(voters_min) = state.raised_voters_min()

@@ -8,6 +8,7 @@ use super::{CAPABILITIES, State};
 use crate::kv::is_key_table;
 use crate::record::stored::Stored;
 use crate::record::{InconsistentState, Meta, Record, RecordKey};
+use crate::token::Generation;
 
 impl State {
     /// Returns a record, or `None` if its object does not exist.
@@ -61,7 +62,7 @@ impl State {
     }
 
     fn from_records(records: &mut dyn Iterator<Item = (RecordKey, Record)>) -> Result<Self, InconsistentState> {
-        let (mut state, mut meta, mut deferred) = (Self::default(), None, Vec::new());
+        let (mut state, mut meta, mut deferred) = (Self::empty(Generation(0)), None, Vec::new());
         let mut newest: Option<(u32, RecordKey)> = None;
         for (key, record) in records {
             if let Record::Doc(doc) = &record

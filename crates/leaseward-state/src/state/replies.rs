@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::State;
 use crate::command::Reply;
-use crate::feature::{EVICT_OLDEST_REPLIES, SAFE_DEFAULTS, SHORT_REFUSAL_RETENTION};
+use crate::feature::SAFE_DEFAULTS;
 use crate::limits::{KEYED_REPLY_KEPT_MS, REPLIES_KEPT_MAX, REPLY_KEPT_MS};
 use crate::queue::keyed::KeyedQueue;
 use crate::record::stored::{Keys, Stored};
@@ -52,7 +52,7 @@ impl Replies {
             self.evict_by_lifetime(REPLIES_KEPT_MAX - 1, ClusterMillis(now.0.saturating_add(REPLY_KEPT_MS)), removed);
         } else {
             for _ in REPLIES_KEPT_MAX - 1..self.len() {
-                self.evict_one(feature_level >= EVICT_OLDEST_REPLIES, removed);
+                self.evict_one(true, removed);
             }
         }
         self.queues.retain(|queue| queue.front().is_some());
@@ -106,7 +106,7 @@ impl Replies {
 }
 
 pub(super) fn reply_expiry(state: &State, is_named: bool, reply: &Reply) -> ClusterMillis {
-    let may_change = matches!(reply, Reply::Refused(_)) && state.feature_level >= SHORT_REFUSAL_RETENTION;
+    let may_change = matches!(reply, Reply::Refused(_));
     let retention_ms = if is_named && !may_change { KEYED_REPLY_KEPT_MS } else { REPLY_KEPT_MS };
     ClusterMillis(state.elapsed.0.saturating_add(retention_ms))
 }

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::command::Acquire;
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::{ClusterMillis, Command, Entry, Reply, SessionId, State, Term, UnixMillis};
 
 pub(crate) struct Driver {
@@ -17,9 +16,7 @@ pub(crate) struct Driver {
 impl Driver {
     /// Returns a new cluster at the newest feature level.
     pub(crate) fn new() -> Self {
-        let mut new = Self { state: State::default(), now_ms: 0 };
-        new.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
-        new
+        Self { state: State::default(), now_ms: 0 }
     }
 
     pub(crate) fn apply(&mut self, command: Command) -> Reply {

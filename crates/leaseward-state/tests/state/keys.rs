@@ -6,6 +6,7 @@ use leaseward_state::access::{AccessToken, Credential, Role};
 use leaseward_state::audit::Principal;
 use leaseward_state::command::create_token;
 use leaseward_state::config::Digest;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::kv::*;
 use leaseward_state::policy::{KeyHistory, SetKeyHistory, history_limits};
 use leaseward_state::poll::Topic;
@@ -142,10 +143,8 @@ fn history_stays_bounded_while_no_time_passes() {
 #[test]
 fn history_follows_the_policy_and_an_upgraded_cluster_keeps_its_defaults() {
     let limits = |state: &State| (history_limits(state).revisions, history_limits(state).bytes >> 20);
-    let mut upgraded = State::default();
-    for to in [27, 28] {
-        apply(&mut upgraded, Command::RaiseFeatureLevel { to, term: Term(1) });
-    }
+    let mut upgraded = State::at_level(27);
+    apply(&mut upgraded, Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
     let mut state = Driver::new().state;
     assert_eq!([limits(&upgraded), limits(&state)], [(100_000, 64), (32_000, 32)]);
 

@@ -34,33 +34,28 @@ fn open(state: &mut State, profile: &MachineProfile) -> SessionId {
 
 #[test]
 fn resumed_session_updates_the_profile_and_lowers_the_fence_level() {
-    for level in [3, 4] {
-        let mut state = State::default();
-        apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });
-        let (machine, server) = (MachineName::new("m1").unwrap(), ServerName::new("db").unwrap());
-        let guarded = MachineProfile { fence: FenceLevel::F4, watchdog_ms: Some(20_000), ..MachineProfile::default() };
-        let session = open(&mut state, &guarded);
-        let spec = Box::new(ServerSpec::new(["db"]));
-        apply(&mut state, Command::PutServer { server: server.clone(), spec, if_version: None });
-        let (after, fence, cause, term) = (None, None, Cause::Started, Term(1));
-        let assign = Assign { server: server.clone(), machine: machine.clone(), session, after, fence, cause, term };
-        apply(&mut state, Command::Assign(assign));
+    let mut state = State::default();
+    let (machine, server) = (MachineName::new("m1").unwrap(), ServerName::new("db").unwrap());
+    let guarded = MachineProfile { fence: FenceLevel::F4, watchdog_ms: Some(20_000), ..MachineProfile::default() };
+    let session = open(&mut state, &guarded);
+    let spec = Box::new(ServerSpec::new(["db"]));
+    apply(&mut state, Command::PutServer { server: server.clone(), spec, if_version: None });
+    let (after, fence, cause, term) = (None, None, Cause::Started, Term(1));
+    let assign = Assign { server: server.clone(), machine: machine.clone(), session, after, fence, cause, term };
+    apply(&mut state, Command::Assign(assign));
 
-        let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
-        let plain = MachineProfile { fence: FenceLevel::F2, labels, ..MachineProfile::default() };
-        assert_eq!(open(&mut state, &plain), session, "it is the same session");
-        let record = state.machine(&machine).unwrap();
-        let fence = state.server(&server).unwrap().assignment().unwrap().fence;
-        // Lower levels must keep the behaviour of earlier releases, or replicas would diverge.
-        let (expected, fence_level) = if level < 4 { (&guarded, FenceLevel::F4) } else { (&plain, FenceLevel::F2) };
-        assert_eq!((&record.profile, fence.level), (expected, fence_level), "level {level}");
-        assert_eq!(record.orders_revision == state.revision(), level >= 4, "new labels wake the agent");
+    let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
+    let plain = MachineProfile { fence: FenceLevel::F2, labels, ..MachineProfile::default() };
+    assert_eq!(open(&mut state, &plain), session, "it is the same session");
+    let record = state.machine(&machine).unwrap();
+    let fence = state.server(&server).unwrap().assignment().unwrap().fence;
+    assert_eq!((&record.profile, fence.level), (&plain, FenceLevel::F2));
+    assert_eq!(record.orders_revision, state.revision(), "new labels wake the agent");
 
-        // A higher fence level does not apply to instances that are already running.
-        open(&mut state, &guarded);
-        let fence = state.server(&server).unwrap().assignment().unwrap().fence;
-        assert_eq!(fence, FenceEarned { level: fence_level, watchdog_ms: Some(20_000) }, "level {level}");
-    }
+    // A higher fence level does not apply to instances that are already running.
+    open(&mut state, &guarded);
+    let fence = state.server(&server).unwrap().assignment().unwrap().fence;
+    assert_eq!(fence, FenceEarned { level: FenceLevel::F2, watchdog_ms: Some(20_000) });
 }
 
 #[test]
@@ -79,7 +74,6 @@ fn label_overrides_outlast_sessions_and_snapshots_but_not_the_machine() {
     assert_eq!(label(change.clone()).feature_level(), 21);
 
     let mut state = State::default();
-    apply(&mut state, Command::RaiseFeatureLevel { to: 21, term: Term(1) });
     open(&mut state, &profile("a"));
     apply(&mut state, label(change));
     let session = open(&mut state, &profile("b"));

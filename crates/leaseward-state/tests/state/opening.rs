@@ -27,29 +27,9 @@ fn apply(state: &mut State, name: &str, ttl_ms: u64, wait: bool) -> Reply {
     reply
 }
 
-/// Returns a state whose feature level allows the command.
-fn upgraded_state() -> State {
-    let mut state = State::default();
-    let request = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }.into();
-    state.apply(&Entry { revision: Revision(1), term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request });
-    state
-}
-
-#[test]
-fn acquire_opening_needs_its_feature_level() {
-    let mut state = State::default();
-    let refused = Reply::Refused(Refusal::FeatureLevel { needs: 1, level: 0 });
-    assert_eq!(apply(&mut state, "a", 3_000, false), refused);
-    assert_eq!((state.sessions().count(), state.leases().count()), (0, 0));
-
-    let mut state = upgraded_state();
-    assert_eq!(state.feature_level(), FEATURE_LEVEL);
-    assert_matches!(apply(&mut state, "a", 3_000, false), Reply::Atomic(_));
-}
-
 #[test]
 fn feature_level_only_rises_in_the_proposers_term() {
-    let mut state = upgraded_state();
+    let mut state = State::default();
     let mut raise = |to, term| {
         let entry = Entry {
             revision: state.revision().next(),
@@ -68,20 +48,20 @@ fn feature_level_only_rises_in_the_proposers_term() {
 
 #[test]
 fn one_entry_opens_a_session_and_grants_the_lease() {
-    let mut state = upgraded_state();
+    let mut state = State::default();
     let Reply::Atomic(replies) = apply(&mut state, "a", 3_000, false) else { panic!("refused") };
     let [Reply::Session(session), Reply::Granted { grant, .. }] = replies.as_slice() else { panic!("{replies:?}") };
-    assert_eq!((*session, grant.session, grant.token.revision()), (SessionId(2), SessionId(2), Revision(2)));
-    let queued = Reply::Atomic(vec![Reply::Session(SessionId(3)), Reply::Queued { ahead: 0 }]);
+    assert_eq!((*session, grant.session, grant.token.revision()), (SessionId(1), SessionId(1), Revision(1)));
+    let queued = Reply::Atomic(vec![Reply::Session(SessionId(2)), Reply::Queued { ahead: 0 }]);
     assert_eq!(apply(&mut state, "b", 3_000, true), queued);
 }
 
 #[test]
 fn a_refusal_opens_no_session() {
-    let mut state = upgraded_state();
+    let mut state = State::default();
     apply(&mut state, "a", 3_000, false);
     assert_matches!(apply(&mut state, "b", 3_000, false), Reply::Refused(Refusal::Held { .. }));
     assert_matches!(apply(&mut state, "c", 10, true), Reply::Refused(Refusal::Ttl { .. }));
     assert_eq!(state.sessions().count(), 1);
-    assert_eq!(state.revision(), Revision(4), "a refused entry also takes a revision");
+    assert_eq!(state.revision(), Revision(3), "a refused entry also takes a revision");
 }

@@ -21,22 +21,18 @@ fn apply(state: &mut State, command: Command) -> Revision {
 
 #[test]
 fn removal_notifies_members() {
-    for level in [2, 3] {
-        let mut state = State::default();
-        apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });
-        let (machine, set) = (MachineName::new("m1").unwrap(), SetName::new("app").unwrap());
-        let incarnation = Incarnation { boot_id: "b".into(), instance: 1 };
-        let profile = MachineProfile::default();
-        let open = OpenMachine { machine: machine.clone(), incarnation, profile, swept: true, ttl_ms: 2_000 };
-        apply(&mut state, Command::OpenMachine(open));
-        let part =
-            PublishSet { set: set.clone(), parent: None, manifest: Digest([1; 32]), files: 1, bytes: 1, delta: None };
-        apply(&mut state, Command::Publish { sets: vec![part], author: "ann".into(), message: String::new() });
-        let removed = apply(&mut state, Command::RemoveSet { set });
-        let orders_revision = state.machine(&machine).unwrap().orders_revision;
-        // Lower levels must keep the behaviour of earlier releases, or replicas would diverge.
-        assert_eq!(orders_revision == removed, level >= 3, "level {level}: {orders_revision:?} of {removed:?}");
-    }
+    let mut state = State::default();
+    let (machine, set) = (MachineName::new("m1").unwrap(), SetName::new("app").unwrap());
+    let incarnation = Incarnation { boot_id: "b".into(), instance: 1 };
+    let profile = MachineProfile::default();
+    let open = OpenMachine { machine: machine.clone(), incarnation, profile, swept: true, ttl_ms: 2_000 };
+    apply(&mut state, Command::OpenMachine(open));
+    let part =
+        PublishSet { set: set.clone(), parent: None, manifest: Digest([1; 32]), files: 1, bytes: 1, delta: None };
+    apply(&mut state, Command::Publish { sets: vec![part], author: "ann".into(), message: String::new() });
+    let removed = apply(&mut state, Command::RemoveSet { set });
+    let orders_revision = state.machine(&machine).unwrap().orders_revision;
+    assert_eq!(orders_revision, removed);
 }
 
 /// Publishes a version of a set, and returns its number.
@@ -54,20 +50,16 @@ fn remove(state: &mut State, name: &str) {
 
 #[test]
 fn recreated_set_does_not_reuse_version_numbers() {
-    for (level, first) in [(14, 1), (15, 3)] {
-        let mut state = State::default();
-        apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });
-        assert_eq!([publish(&mut state, "app"), publish(&mut state, "app")], [1, 2]);
-        remove(&mut state, "app");
-        let mut state = State::restore(state.records()).unwrap();
-        assert_eq!([publish(&mut state, "other"), publish(&mut state, "app")], [1, first], "level {level}");
-    }
+    let mut state = State::default();
+    assert_eq!([publish(&mut state, "app"), publish(&mut state, "app")], [1, 2]);
+    remove(&mut state, "app");
+    let mut state = State::restore(state.records()).unwrap();
+    assert_eq!([publish(&mut state, "other"), publish(&mut state, "app")], [1, 3]);
 }
 
 #[test]
 fn oldest_removed_set_record_is_evicted() {
     let mut state = State::default();
-    apply(&mut state, Command::RaiseFeatureLevel { to: 15, term: Term(1) });
     for i in (0..=REMOVED_SETS_MAX).rev() {
         publish(&mut state, &format!("s{i}"));
         remove(&mut state, &format!("s{i}"));

@@ -8,7 +8,6 @@ use leaseward_state::command::OpenMachine;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::render_inputs::{RenderInputs, StaleReason};
 use leaseward_state::config::spec::{Layout, SetSpec};
-use leaseward_state::feature::REPORTS_NAME_TERMS;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, MachineName, Reply, SetName, State, Term, UnixMillis};
@@ -24,7 +23,6 @@ impl World {
     fn new(spec: SetSpec) -> Self {
         let (set, machine) = (SetName::new("app").unwrap(), MachineName::new("m1").unwrap());
         let mut world = Self { state: State::default(), set, machine };
-        world.apply_ok(Command::RaiseFeatureLevel { to: REPORTS_NAME_TERMS, term: Term(1) });
         world.open_machine("a");
         world.policy(spec);
         world.report(world.inputs());

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use leaseward_state::command::{Acquire, Assign, OpenMachine, PublishSet};
 use leaseward_state::config::Digest;
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::lease::LeaseState;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Cause, Placement, ServerSpec};
@@ -136,7 +135,6 @@ fn restore_delays_leases_and_advances_all_counters() {
 #[test]
 fn set_created_after_a_restore_does_not_reuse_versions() {
     let mut old = State::default();
-    apply(&mut old, Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
     let mut new = old.restored(UnixMillis(9)).unwrap();
     let app = SetName::new("app").unwrap();
     for (state, first) in [(&mut old, 1), (&mut new, 1_000_001)] {

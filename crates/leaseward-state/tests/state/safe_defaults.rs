@@ -18,7 +18,7 @@ fn apply(state: &mut State, command: Command) -> Reply {
 }
 
 fn through_levels(levels: &[u32]) -> State {
-    let mut state = State::default();
+    let mut state = State::empty(leaseward_state::Generation(0));
     for level in levels {
         apply(&mut state, Command::RaiseFeatureLevel { to: *level, term: Term(1) });
     }

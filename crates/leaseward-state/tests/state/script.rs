@@ -7,6 +7,7 @@ mod show;
 use std::error::Error;
 
 use goldenscript::{Argument, Context, Runner};
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::{
     ClusterMillis, Entry, FencingToken, Generation, MachineName, Request, RequestKey, Revision, State, Term,
 };
@@ -42,7 +43,8 @@ impl Runner for Scenario {
             "wall" => self.set_wall(&mut args)?,
             "term" => self.set_term(&mut args)?,
             "generation" => {
-                self.state = State::new(Generation(args.next_number("generation")? as u16));
+                self.state = State::empty(Generation(args.next_number("generation")? as u16));
+                self.apply(leaseward_state::Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: self.term }.into());
                 String::new()
             }
             "restart" => self.restart()?,

@@ -48,7 +48,6 @@ script_tests!(
     config_set,
     config_rollout_steps,
     config_rollback,
-    config_rollback_legacy,
     atomic,
     event_history,
     bounds,

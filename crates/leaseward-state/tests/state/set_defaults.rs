@@ -34,8 +34,7 @@ struct World(State);
 
 impl World {
     fn new(level: u32, spec: SetSpec) -> Self {
-        let mut world = Self(State::default());
-        world.done(Command::RaiseFeatureLevel { to: level, term: Term(1) });
+        let mut world = Self(State::at_level(level));
         world.done(Command::PutSet { set: app(), spec: spec.into(), if_version: None });
         world
     }

@@ -15,18 +15,9 @@ fn apply_with_key(state: &mut State, key: u64, named: bool) -> (Revision, bool) 
     (reply_revision, reply_revision != revision)
 }
 
-fn new_state() -> State {
-    let mut state = State::default();
-    let raise = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }.into();
-    let entry =
-        Entry { revision: Revision(1), term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request: raise };
-    state.apply(&entry);
-    state
-}
-
 #[test]
 fn short_lived_replies_do_not_evict_that_of_an_idempotency_key() {
-    let mut state = new_state();
+    let mut state = State::default();
     let (keyed, _) = apply_with_key(&mut state, 0, true);
     for key in 1..=REPLIES_KEPT_MAX as u64 + 10 {
         apply_with_key(&mut state, key, false);
@@ -37,7 +28,7 @@ fn short_lived_replies_do_not_evict_that_of_an_idempotency_key() {
 
 #[test]
 fn full_reply_cache_evicts_the_oldest() {
-    let mut state = new_state();
+    let mut state = State::default();
     // Fill the cache with day-long replies, then add a short-lived one.
     let capacity = REPLIES_KEPT_MAX as u64;
     for key in 0..capacity {

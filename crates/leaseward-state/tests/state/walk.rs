@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::lease::LeaseCommand;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{
@@ -65,8 +64,9 @@ fn entry(state: &State, term: Term, clock: u64, request: Request) -> Entry {
 
 fn walk(seed: u64) {
     let mut rng = Rng::new(seed);
-    let mut state = State::default();
-    let mut replica = State::default();
+    // Every fourth walk replays the rules of an earlier level, as a node does with a stored log.
+    let mut state = if seed % 4 == 2 { State::at_level(15 + (seed as u32 / 4 * 15) % 16) } else { State::default() };
+    let mut replica = state.clone();
     let mut store: BTreeMap<RecordKey, Record> = BTreeMap::new();
     let mut observer = Observer::default();
     let mut term = Term(1);
@@ -78,12 +78,7 @@ fn walk(seed: u64) {
         clock += rng.below(3_000);
         if seed % 4 == 3 && step == STEPS / 2 {
             // Skips `State::restored`, so that the observer and the store stay valid.
-            for command in [
-                Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term },
-                LeaseCommand::SetMaxTtl { ttl_ms: 20_000 }.into(),
-            ] {
-                state.apply(&entry(&state, term, clock, command.into()));
-            }
+            state.apply(&entry(&state, term, clock, Command::from(LeaseCommand::SetMaxTtl { ttl_ms: 20_000 }).into()));
             state.begin_restore_wait();
             (replica, store) = (state.clone(), state.records().collect());
         }

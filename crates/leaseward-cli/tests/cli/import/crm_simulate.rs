@@ -11,7 +11,6 @@ use leaseward_failover::plan::{LeaderObservations, plan};
 use leaseward_http::internal::{Kind, Spec};
 use leaseward_import::{Finding, Import, Source, import_pacemaker};
 use leaseward_state::command::{OpenMachine, ServerReport};
-use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::order::Action;
 use leaseward_state::server::{Certificate, Exit, FenceLevel, ServerStatus};
@@ -185,7 +184,6 @@ struct Cluster {
 impl Cluster {
     fn new(nodes: &[&str], import: &Import) -> Self {
         let mut cluster = Self::default();
-        cluster.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
         for (instance, node) in (1..).zip(nodes) {
             cluster.apply(Command::OpenMachine(OpenMachine {
                 machine: node.parse().expect("a name"),

@@ -1,6 +1,5 @@
 //! Runs the tracker against a real state, with one receiver of the default events.
 
-use leaseward_state::feature::NOTIFICATIONS;
 use leaseward_state::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
 use leaseward_state::server::ServerSpec;
 use leaseward_state::{ClusterMillis, Command, Entry, Reply, Term};
@@ -19,10 +18,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn at_level(to: u32) -> Self {
+    fn new() -> Self {
         let mut new = Self { state: State::default(), tracker: Tracker::default(), now_ms: 1_000_000 };
         let spec = ReceiverSpec { command: vec!["true".into()], timeout_ms: 1, ..ReceiverSpec::default() };
-        new.apply(Command::RaiseFeatureLevel { to, term: TERM });
         new.apply(NotifyCommand::Put { name: Self::receiver(), spec: spec.into(), if_version: None }.into());
         new.apply(Command::PutServer {
             server: "pay".parse().unwrap(),
@@ -80,7 +78,7 @@ fn down() -> [Problem; 1] {
 
 #[test]
 fn short_problem_is_recorded_but_not_announced() {
-    let mut cluster = Cluster::at_level(PROBLEMS);
+    let mut cluster = Cluster::new();
     assert_eq!(cluster.finds(&down(), 14), NOTHING);
     assert_eq!(Vec::from_iter(recorded_problems(&cluster.state).map(Ongoing::since)), [UnixMillis(1_001_000)]);
     assert_eq!(cluster.finds(&[], 5), NOTHING);
@@ -89,7 +87,7 @@ fn short_problem_is_recorded_but_not_announced() {
 
 #[test]
 fn ordinary_start_writes_nothing() {
-    let (mut cluster, [problem]) = (Cluster::at_level(PROBLEMS), down());
+    let (mut cluster, [problem]) = (Cluster::new(), down());
     let (before, starting) = (cluster.state.revision(), [Problem { is_expected: true, ..problem }]);
     cluster.finds(&starting, 14);
     assert_eq!(cluster.state.revision(), before);
@@ -98,7 +96,7 @@ fn ordinary_start_writes_nothing() {
 
 #[test]
 fn lasting_problem_is_announced_once_across_leaders_then_repeated_and_resolved() {
-    let mut cluster = Cluster::at_level(PROBLEMS);
+    let mut cluster = Cluster::new();
     assert_eq!(cluster.finds(&down(), 60), ["down"]);
     cluster.tracker = Tracker::default();
     assert_eq!(cluster.finds(&down(), 60), NOTHING);
@@ -110,7 +108,7 @@ fn lasting_problem_is_announced_once_across_leaders_then_repeated_and_resolved()
 
 #[test]
 fn flapping_soon_becomes_one_problem() {
-    let (mut cluster, mut texts) = (Cluster::at_level(PROBLEMS), Vec::new());
+    let (mut cluster, mut texts) = (Cluster::new(), Vec::new());
     for _ in 0..100 {
         texts.extend(cluster.finds(&down(), 20));
         texts.extend(cluster.finds(&[], 30));
@@ -125,7 +123,7 @@ fn flapping_soon_becomes_one_problem() {
 
 #[test]
 fn outage_does_not_end_by_becoming_another_one() {
-    let mut cluster = Cluster::at_level(PROBLEMS);
+    let mut cluster = Cluster::new();
     assert_eq!(cluster.finds(&down(), 20), ["down"]);
     assert_eq!(cluster.finds(&[pay(kinds::SERVER_FAILED, "failed")], 60), NOTHING);
     assert_eq!(cluster.finds(&[], 5), ["resolved: down"]);
@@ -133,7 +131,7 @@ fn outage_does_not_end_by_becoming_another_one() {
 
 #[test]
 fn failures_during_an_outage_are_not_announced_after_it() {
-    let (mut cluster, flapping) = (Cluster::at_level(PROBLEMS), |text| pay(kinds::SERVER_FLAPPING, text));
+    let (mut cluster, flapping) = (Cluster::new(), |text| pay(kinds::SERVER_FLAPPING, text));
     assert_eq!(cluster.finds(&[pay(kinds::SERVER_DOWN, "down"), flapping("3 failures")], 20), ["down"]);
     assert_eq!(cluster.finds(&[flapping("3 failures")], 60), ["resolved: down"]);
     assert_eq!(cluster.finds(&[flapping("4 failures")], 1), ["4 failures"]);
@@ -141,7 +139,7 @@ fn failures_during_an_outage_are_not_announced_after_it() {
 
 #[test]
 fn stopping_a_server_closes_its_outage_without_calling_it_resolved() {
-    let mut cluster = Cluster::at_level(PROBLEMS);
+    let mut cluster = Cluster::new();
     cluster.finds(&down(), 20);
     cluster.apply(Command::SetWanted { server: "pay".parse().unwrap(), wanted: Wanted::Stopped });
     assert_eq!(cluster.finds(&[], 1), ["closed, because server/pay was removed or turned off: down"]);
@@ -151,16 +149,7 @@ fn stopping_a_server_closes_its_outage_without_calling_it_resolved() {
 fn advice_and_the_output_of_programs_are_never_sent() {
     let text = leaseward_state::code::join_hook_output("failed".into(), "hunter2");
     let found = [pay(kinds::SERVER_DOWN, &text), kinds::OPEN_ACCESS.of_cluster("access", "open", "")];
-    assert_eq!(Cluster::at_level(PROBLEMS).finds(&found, 60), ["failed"]);
-}
-
-#[test]
-fn during_an_upgrade_only_the_released_problems_are_announced() {
-    let mut cluster = Cluster::at_level(NOTIFICATIONS);
-    let found = [pay(kinds::SERVER_DOWN, "down"), kinds::VOTER_LOST.of("node", "n2", "unreachable")];
-    assert_eq!(cluster.finds(&found, 60), ["voter n2 was lost: it does not respond to the leader"]);
-    cluster.apply(Command::RaiseFeatureLevel { to: PROBLEMS, term: TERM });
-    assert_eq!(cluster.finds(&found, 60), ["down"]);
+    assert_eq!(Cluster::new().finds(&found, 60), ["failed"]);
 }
 
 #[test]

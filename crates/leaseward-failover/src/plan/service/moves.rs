@@ -2,7 +2,6 @@
 //!
 //! Invariant: an active service is interrupted only for a target that can take it now.
 
-use leaseward_state::feature::REPLICAS;
 use leaseward_state::server::{Server, ServerStatus};
 use leaseward_state::service::{Duty, MigrationPolicy, ReplicaAction};
 use leaseward_state::{Command, ServerName, ServiceName, State, Term};
@@ -108,7 +107,7 @@ pub(crate) fn follower_obstacle(state: &State, server: &ServerName) -> Option<St
 /// Moves services off draining machines, and off hosts whose stop waits for that. Call it after the servers are
 /// planned.
 pub(crate) fn drain_services(plan: &mut Plan, state: &State, term: Term) {
-    for (name, service) in state.services().filter(|_| state.feature_level() >= REPLICAS) {
+    for (name, service) in state.services() {
         let must_leave = |host: &ServerName| {
             let is_stopping = state.has_position(name) && !state.server(host).is_some_and(Server::is_staying);
             state.server(host).and_then(Server::assignment).is_some_and(|at| {

@@ -2,13 +2,12 @@
 
 use std::assert_matches;
 
-use leaseward_state::feature::SAFE_DEFAULTS;
+use leaseward_state::Term;
 use leaseward_state::policy::Pause;
 use leaseward_state::service::ServiceReport::HostExited;
 use leaseward_state::service::{
     Duty, DutyResult, Position, ReplicaAction, ServiceAction, ServiceCheck, ServiceExtension,
 };
-use leaseward_state::{Command, Term};
 
 use super::{ALL, Fixture, db, server};
 use crate::world::World;
@@ -150,9 +149,7 @@ fn stale_replica_wins_only_once_the_restarted_primary_has_reported_less() {
 
 #[test]
 fn stored_service_reports_its_position_once_the_upgrade_is_finished() {
-    let raise = |to| Command::RaiseFeatureLevel { to, term: Term(1) };
-    let mut world = World::default();
-    world.apply(raise(SAFE_DEFAULTS - 1));
+    let mut world = World::at_level(30);
     for name in ["m1", "m2", "m3"] {
         world.machine_with(name, |_| ());
     }
@@ -164,7 +161,7 @@ fn stored_service_reports_its_position_once_the_upgrade_is_finished() {
     let record = fixture.world.state.replication(&db()).expect("it has replicas");
     assert_eq!((record.reached, record.reached_earlier, fixture.replica("a").duty), (None, None, None));
 
-    fixture.world.apply(raise(SAFE_DEFAULTS));
+    fixture.world.finish_upgrade();
     assert_matches!(fixture.replica("a").duty, Some(Duty::Record(_)));
 }
 

@@ -108,7 +108,7 @@ pub(crate) async fn attach(
         tables.create_schema().await?;
         let nodes = BTreeMap::from([(own.node, settings.node_info())]);
         let membership = Membership { voters: vec![BTreeSet::from([own.node])], nodes };
-        let image = Image { cluster: own.cluster, index: 1, state: State::new(Generation(0)), membership };
+        let image = Image { cluster: own.cluster, index: 1, state: State::empty(Generation(0)), membership };
         let is_ours = match tables.head().await? {
             Some(head) => head.reign.cluster == own.cluster,
             None => offline::store(&mut tables, image, None, data.path()).await?,

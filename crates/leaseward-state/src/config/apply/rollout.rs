@@ -17,10 +17,7 @@ use crate::config::set::ConfigSet;
 use crate::config::spec::SetSpec;
 use crate::event::{Event, RolloutChange};
 use crate::extension::resolve_extension;
-use crate::feature::{
-    FIRST_VERSION_ROLLOUT, PINS_HOLD_ROLLOUT, ROLL_BACK_TO_LIVE_VERSION, ROLLBACK_SKIPS_REJECTED, SAFE_DEFAULTS,
-    SEQUENTIAL_DRAINS, UNPIN_REMOVED_MACHINES,
-};
+use crate::feature::SAFE_DEFAULTS;
 use crate::limits::{CANDIDATES_MAX, SETS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, SetName};
 use crate::refusal::{Refusal, not_found};
@@ -84,10 +81,9 @@ pub(crate) fn pin_set(
     let mut set = state.set(name).cloned().ok_or_else(|| not_found("config", name))?;
 
     // A pin can outlive its machine, and must still be removable.
-    let is_unpin = pin.is_none() && state.feature_level() >= UNPIN_REMOVED_MACHINES;
     if let Some(machine) = machine
         && state.machine(machine).is_none()
-        && !(is_unpin && set.pins.contains_key(&Some(machine.clone())))
+        && !(pin.is_none() && set.pins.contains_key(&Some(machine.clone())))
     {
         return Err(not_found("machine", machine));
     }
@@ -126,7 +122,7 @@ pub(crate) fn pin_set(
 /// Lets members unpinned during a rollout keep their version, because the pin may have protected them from its base.
 /// Excludes the rollout's own version and rolled-back versions, which they had only through the pin.
 fn retain_unpinned_versions(state: &State, name: &SetName, set: &mut ConfigSet, unpinned: Option<&MachineName>) {
-    let Some(rollout) = set.rollout.as_ref().filter(|_| state.feature_level() >= PINS_HOLD_ROLLOUT) else { return };
+    let Some(rollout) = &set.rollout else { return };
     let mut rollout = Rollout::clone(rollout);
     for (machine, _) in state.members_of(name, set) {
         let is_unpinned = unpinned.is_none_or(|unpinned| unpinned == machine) && set.pin_of(machine).is_none();
@@ -170,15 +166,8 @@ pub(crate) fn resync(state: &mut State, name: &SetName, machines: &[MachineName]
 /// 0 and cannot be rolled back.
 pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, events: &mut Vec<Event>, name: &SetName) {
     let running = set.rollout.take();
-    if base == 0 && state.feature_level() < FIRST_VERSION_ROLLOUT {
-        return;
-    }
-
-    let is_good = |running: &Rollout| {
-        state.feature_level() >= ROLL_BACK_TO_LIVE_VERSION && state.is_live_everywhere(name, set, running)
-    };
     let (base, kept) = match &running {
-        Some(running) if is_good(running) => (running.version, BTreeMap::new()),
+        Some(running) if state.is_live_everywhere(name, set, running) => (running.version, BTreeMap::new()),
         // A member with the partly rolled-out version keeps it until the new rollout reaches that member.
         Some(running) => {
             let mut kept = running.kept.clone();
@@ -186,7 +175,7 @@ pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, event
             (running.base, kept)
         }
         None => {
-            match state.fallback_version(name, set, base).filter(|_| state.feature_level() >= ROLLBACK_SKIPS_REJECTED) {
+            match state.fallback_version(name, set, base) {
                 // These members keep their order: one may be installing it now, and its version number must not decrease.
                 Some(fallback) => {
                     let rejecting =
@@ -198,7 +187,7 @@ pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, event
         }
     };
 
-    if set.spec.rollout.is_at_once() && !drains_sequentially(state, set, base) {
+    if set.spec.rollout.is_at_once() && !set.spec.drain.applies_after(base) {
         return;
     }
     set.rollout = Some(Arc::new(new_rollout(state, set.head, base, kept)));
@@ -276,11 +265,11 @@ pub(crate) fn steer_rollout(
             rollout.forgiven.extend(failed);
             RolloutChange::Resumed(by.to_owned())
         }
-        RolloutAction::Abort if state.feature_level() >= SEQUENTIAL_DRAINS && set.is_way_back(rollout.version) => {
+        RolloutAction::Abort if set.is_way_back(rollout.version) => {
             let reason = "cannot abort this rollout: it is already a rollback";
             return Err(Refusal::Invalid(reason.to_owned()));
         }
-        RolloutAction::Abort if state.feature_level() >= FIRST_VERSION_ROLLOUT && rollout.base == 0 => {
+        RolloutAction::Abort if rollout.base == 0 => {
             let reason = format!(
                 "config/{name} has no version to roll back to: halt the rollout, or publish a corrected \
                      version"
@@ -320,11 +309,6 @@ fn rollout_of(state: &State, name: &SetName, version: u64) -> Result<(ConfigSet,
         }
         _ => Err(Refusal::Outdated(format!("no rollout of config/{name} v{version} is in progress"))),
     }
-}
-
-/// Returns whether one machine after another leaves its load balancer for a version of this set that follows `base`.
-fn drains_sequentially(state: &State, set: &ConfigSet, base: u64) -> bool {
-    set.spec.drain.applies_after(base) && state.feature_level() >= SEQUENTIAL_DRAINS
 }
 
 /// Returns the members to roll back, with the version that each keeps until its step.
@@ -370,7 +354,7 @@ fn roll_back(
     // A rollback may exceed the cluster's quota, because it must not wait for free space.
     keep_version(state, name, &mut set, version);
 
-    let kept = if drains_sequentially(state, &set, rollout.base) {
+    let kept = if set.spec.drain.applies_after(rollout.base) {
         members_to_roll_back(state, name, rollout)
     } else {
         BTreeMap::new()

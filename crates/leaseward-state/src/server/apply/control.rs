@@ -4,7 +4,6 @@ use super::failover_target::wake_failover_target;
 use super::{edit_marks, in_use, require_server, store_server};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::START_CLEARS_FAILURES;
 use crate::name::ServerName;
 use crate::policy::Pause;
 use crate::server::{Cause, Destination, Placement, Wanted};
@@ -21,7 +20,7 @@ pub(super) fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted
         return Ok(Reply::Version(server.version));
     }
 
-    let started_again = wanted == Wanted::Running && state.feature_level() >= START_CLEARS_FAILURES;
+    let started_again = wanted == Wanted::Running;
     let mut server = server.clone();
     server.wanted = wanted;
     if server.assignment().is_none() {

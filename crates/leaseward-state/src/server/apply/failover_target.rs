@@ -4,7 +4,6 @@
 use super::{require_server, store_server, truncate_text};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::TARGETS_ARE_NOTIFIED;
 use crate::name::{MachineName, ServerName};
 use crate::refusal::{Refusal, not_found};
 use crate::server::{FailoverTarget, Placement, Readiness, Server};
@@ -79,9 +78,7 @@ pub(crate) fn report_prepared(
 
 /// Notifies the server's failover target that it is no longer needed.
 pub(super) fn wake_failover_target(state: &mut State, server: &Server) {
-    if state.feature_level() >= TARGETS_ARE_NOTIFIED
-        && let Some(target) = &server.heir
-    {
+    if let Some(target) = &server.heir {
         state.machines.orders_changed(&target.machine, state.revision());
     }
 }

@@ -8,7 +8,7 @@ use super::group::move_group;
 use super::{held_mounts, in_use, instances, rearrange, require_server, store_server};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::{PREFERENCES, PROVEN_DEAD_MOVES};
+use crate::feature::PREFERENCES;
 use crate::name::{MachineName, ServerName};
 use crate::refusal::{Refusal, not_found};
 use crate::server::held_mounts::query::mount_pin;
@@ -68,7 +68,7 @@ pub(crate) fn move_server(
             *existing = Some(next);
             store_server(state, name, server);
         }
-        Placement::Expired(expired) if expired.fence.is_some() && state.feature_level() >= PROVEN_DEAD_MOVES => {
+        Placement::Expired(expired) if expired.fence.is_some() => {
             let expired = expired.clone();
             free_fenced(state, name, &expired, Some(next));
         }

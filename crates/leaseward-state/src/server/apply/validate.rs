@@ -108,8 +108,7 @@ mod tests {
     #[test]
     fn two_spellings_of_one_address_conflict_once_every_node_compares_them() {
         for level in [ADDRESS_PREFIXES - 1, ADDRESS_PREFIXES] {
-            let mut state = State::default();
-            state.raise_level(level);
+            let mut state = State::at_level(level);
             let refused = [("a", "fd00::a"), ("b", "fd00::b"), ("c", "FD00:0::A")].map(|(name, ip)| {
                 let (mut spec, announce) = (ServerSpec::new(vec!["/bin/true".to_owned()]), Announce::BeforeStart);
                 spec.addresses.push(FloatingAddress {

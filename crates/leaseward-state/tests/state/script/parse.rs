@@ -194,7 +194,6 @@ pub(crate) fn command(args: &mut Args, state: &State, current_term: Term) -> Par
             Command::ReportPrepared { machine, server, token, lacking: args.key("lacking") }
         }
         "note-voters" => Command::NoteVoters { voters: vec![args.next("voter")?], why: "no word from n3".into(), term },
-        "feature-level" => Command::RaiseFeatureLevel { to: args.next_number("level")? as u32, term },
         "end-pauses" => Command::EndPauses { term },
         "prove-dead" => {
             let server = ServerName::new(args.next("server")?)?;

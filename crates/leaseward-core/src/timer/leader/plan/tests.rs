@@ -5,7 +5,7 @@ use std::assert_matches;
 use leaseward_state::audit::Principal;
 use leaseward_state::command::OpenMachine;
 use leaseward_state::extended::Orders;
-use leaseward_state::feature::{FEATURE_LEVEL, KEYS, SAFE_DEFAULTS};
+use leaseward_state::feature::{FEATURE_LEVEL, SAFE_DEFAULTS};
 use leaseward_state::lease::LeaseState;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::notify::{NotifyCommand, ReceiverSpec};
@@ -46,10 +46,10 @@ impl World {
     }
 
     fn at_level(level: u32, change: impl FnOnce(&mut TimerSpec)) -> Self {
-        let (mut world, mut spec) = (Self::default(), TimerSpec::new(Schedule::Every(HOUR)));
+        let (mut world, mut spec) =
+            (Self { state: State::at_level(level), ..Self::default() }, TimerSpec::new(Schedule::Every(HOUR)));
         spec.command = vec!["true".into()];
         change(&mut spec);
-        world.apply(Command::RaiseFeatureLevel { to: level, term: TERM });
         assert_eq!(world.apply(TimerCommand::Put(name(), spec.into(), None)), Reply::Version(1));
         world.join("m1", FenceLevel::F1);
         world.join("m2", FenceLevel::F2);
@@ -443,9 +443,9 @@ fn only_its_own_machine_ends_an_attempt_and_programs_define_no_commands() {
 }
 
 #[test]
-fn new_schedule_keeps_an_overdue_run_in_an_older_cluster() {
+fn new_schedule_keeps_an_overdue_run_at_level_25() {
     for (now, runs) in [(HOUR - 1, vec![]), (HOUR + 1, vec![1])] {
-        let mut world = World::at_level(KEYS, |_| ());
+        let mut world = World::at_level(25, |_| ());
         world.apply(world.put(Schedule::Every(5 * HOUR)));
         assert_eq!([now, 4 * HOUR, 5 * HOUR].map(|now| world.catch_up(now)), [runs, vec![], vec![5]]);
     }
@@ -465,7 +465,7 @@ fn operators_grace_survives_a_programs_restart_and_delays_a_restore() {
 #[test]
 fn new_schedule_during_a_run_starts_nothing_of_the_old_one() {
     let cron = Schedule::Cron { expression: "0 * * * *".into(), time_zone: "UTC".into() };
-    for (level, hour, skips) in [(KEYS, 1, vec![]), (FEATURE_LEVEL, 1, vec![]), (FEATURE_LEVEL, 4, vec![[2, 4, 3]])] {
+    for (level, hour, skips) in [(25, 1, vec![]), (FEATURE_LEVEL, 1, vec![]), (FEATURE_LEVEL, 4, vec![[2, 4, 3]])] {
         let mut world = World::at_level(level, |spec| (spec.misfire, spec.schedule) = (Misfire::RunAll, cron.clone()));
         world.start(HOUR).unwrap();
         world.apply_at(hour * HOUR + 1, world.put(Schedule::Every(3 * HOUR)));
