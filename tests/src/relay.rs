@@ -20,6 +20,9 @@ use leaseward_raft::net::frame::{
 };
 use leaseward_raft::net::wire::{Hello, MachineView, Purpose, RpcRequest, RpcResponse};
 use leaseward_state::MachineName;
+use leaseward_state::machine::MachinePoll;
+use leaseward_state::order::Order;
+use leaseward_state::poll::Respond;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -103,7 +106,7 @@ struct Shared {
 /// The distinct orders relayed to a machine, and the number of replays.
 #[derive(Debug, Default)]
 struct RecordedOrders {
-    views: Vec<MachineView>,
+    views: Vec<RecordedView>,
     replayed: usize,
 }
 
@@ -166,12 +169,12 @@ impl Relay {
 
     /// Returns the orders of a machine that passed, oldest first.
     #[must_use]
-    pub fn orders(&self, machine: &MachineName) -> Vec<MachineView> {
+    pub fn orders(&self, machine: &MachineName) -> Vec<RecordedView> {
         self.shared.orders().get(machine).map(|orders| orders.views.clone()).unwrap_or_default()
     }
 
     /// Adds orders that other relays have recorded, because a machine may poll through any of them.
-    pub fn add_orders(&self, machine: &MachineName, views: Vec<MachineView>) {
+    pub fn add_orders(&self, machine: &MachineName, views: Vec<RecordedView>) {
         self.shared.orders().entry(machine.clone()).or_default().views = views;
     }
 
@@ -398,9 +401,9 @@ impl Direction<'_> {
 
     /// Records which machine's orders a request polls.
     fn inspect_request(&self, frame: &[u8]) -> Option<Vec<u8>> {
-        if let Ok((id, RpcRequest::View { machine, .. } | RpcRequest::Idle(IdlePoll::View(machine, _)))) =
-            codec::decode::<(u64, RpcRequest)>("message", &frame[ENVELOPE_BYTES..])
-        {
+        let (id, request) = codec::decode::<(u64, RpcRequest)>("message", &frame[ENVELOPE_BYTES..]).ok()?;
+        let poll = if let RpcRequest::Idle(poll) = request { poll } else { IdlePoll::of(&request)? };
+        if let IdlePoll::Machine(machine, _) = poll {
             self.polled_machines().insert(id, machine);
         }
         None
@@ -409,24 +412,38 @@ impl Direction<'_> {
     /// Records a machine's orders, or returns old ones in their place.
     fn inspect_response(&self, frame: &[u8]) -> Option<Vec<u8>> {
         let (id, response) = codec::decode::<(u64, RpcResponse)>("message", &frame[ENVELOPE_BYTES..]).ok()?;
-        let RpcResponse::View(view) = response else { return None };
+
         let machine = self.polled_machines().remove(&id)?;
+        let view = RecordedView { orders: decode_view(&response)?.orders, response };
         let mut orders = self.shared.orders();
         let orders = orders.entry(machine).or_default();
         if self.shared.rules.borrow().frames != Frames::OldOrders {
-            if orders.views.last() != Some(&*view) {
-                orders.views.push(*view);
+            if orders.views.last() != Some(&view) {
+                orders.views.push(view);
             }
             return None;
         }
         let old = orders.views.get(orders.replayed % orders.views.len().max(1))?.clone();
         orders.replayed += 1;
-        Some(frame::bytes(self.kind(), &(id, RpcResponse::View(Box::new(old)))).expect("it fitted before"))
+        Some(frame::bytes(self.kind(), &(id, old.response)).expect("it fitted before"))
     }
 
     fn polled_machines(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, MachineName>> {
         self.polled_machines.lock().expect("no holder of this lock panics")
     }
+}
+
+/// A response to a machine's poll for its orders.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RecordedView {
+    /// The orders in it.
+    pub orders: Vec<Order>,
+    response: RpcResponse,
+}
+
+fn decode_view(response: &RpcResponse) -> Option<MachineView> {
+    let RpcResponse::Polled(bytes) = response else { return None };
+    Some(MachinePoll::decode(bytes.as_slice())?.read().0)
 }
 
 /// Returns how many bytes follow the head of a frame of this kind.

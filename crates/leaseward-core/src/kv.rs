@@ -147,7 +147,6 @@ impl Kv {
             return Err(Error::Failed { code: Code::LimitReached.into(), why });
         }
 
-        self.reader.check_support().await?;
         match self.reader.client().write(command).await {
             Err(Error::Refused(refusal)) => Err(failed(refusal.into())),
             reply => TxnOutcome::of(&reply?).map_err(failed),

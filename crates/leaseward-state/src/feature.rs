@@ -200,7 +200,7 @@ pub const SHARED_HOSTS: u32 = 29;
 /// From this level on, the state records and announces each loss of the quorum.
 pub(crate) const QUORUM_LOSSES: u32 = 29;
 
-/// From this level on, a node serves programs the earlier versions of a config set.
+/// From this level on, a node serves programs the earlier versions of a set.
 pub(crate) const EARLIER_VERSIONS: u32 = 29;
 
 /// From this level on, a floating address may have a prefix, and two spellings of one address conflict.
@@ -233,8 +233,8 @@ pub(crate) const CLIENT_SHARES: u32 = 30;
 /// From this level on, the state records who created a join token, and a CA rotation ends the unused ones.
 pub(crate) const JOIN_TOKEN_CREATORS: u32 = 30;
 
-/// From this level on, a node can hold an idle agent's long polls for a minute.
-pub const IDLE_POLLS: u32 = 30;
+/// A node that supports this level holds an idle agent's `MachinePoll` for a minute.
+pub const IDLE_MACHINE_POLL: u32 = 31;
 
 /// From this level on, the next machine of a companion probes its addresses while the service moves there.
 pub(crate) const EARLY_PROBES: u32 = 30;

@@ -140,23 +140,4 @@ mod timed {
         let renewals = renewals_of_a_waiter(&cluster).await;
         assert!((1..5).contains(&renewals), "{renewals}");
     }
-
-    #[tokio::test]
-    async fn waiter_polls_a_node_of_an_earlier_level() {
-        use leaseward::types::Settings;
-        use leaseward_raft::Start;
-
-        let (dir, listen) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], free_port()).into());
-        let mut settings = Settings::new("n1", dir.path(), listen);
-        settings.feature_level = 18;
-        let voter = leaseward_core::internal::Voter::start(settings, Start::Bootstrap).await.unwrap();
-        voter.replica().ready().await;
-        let timer = Cluster::connect(&listen.to_string()).await.unwrap().timer("job");
-        assert_eq!(timer.trigger().await.unwrap_err().code(), "LW0107");
-        let cluster = Cluster::connect(&listen.to_string()).await.unwrap();
-        assert!(renewals_of_a_waiter(&cluster).await >= 2);
-        assert_eq!(cluster.holder("job").await.unwrap_err().code(), "LW0107");
-        assert_eq!(cluster.publish("app").unwrap().file("a", "a").await.unwrap_err().code(), "LW0107");
-        voter.stop().await;
-    }
 }

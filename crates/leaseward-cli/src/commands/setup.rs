@@ -21,6 +21,7 @@ use leaseward::client::Client;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft::tls::Tls;
+use leaseward_state::machine::MachinePoll;
 use leaseward_state::{Code, Revision};
 use tokio::time::{sleep, timeout};
 
@@ -138,7 +139,7 @@ async fn check_joined(settings: &Settings) -> Result<(), Diagnostic> {
     let (addresses, request) = match settings.node.role {
         Role::Member => {
             let machine = tls.enrolled()?.certificate.subject.name.clone();
-            (settings.cluster.join.clone(), RpcRequest::View { machine, known: Revision(0) })
+            (settings.cluster.join.clone(), RpcRequest::Poll(MachinePoll(machine, Revision(0)).into()))
         }
         _ => (vec![settings.peer_listen().to_string()], RpcRequest::ReadPoint),
     };
@@ -146,7 +147,7 @@ async fn check_joined(settings: &Settings) -> Result<(), Diagnostic> {
     let client = Client::with_connector(addresses, connector);
     while !matches!(
         client.ask(&request, START_TIMEOUT).await,
-        Ok(RpcResponse::View(_) | RpcResponse::ReadPoint(Some(_)))
+        Ok(RpcResponse::Polled(_) | RpcResponse::ReadPoint(Some(_)))
     ) {
         sleep(Duration::from_millis(200)).await;
     }

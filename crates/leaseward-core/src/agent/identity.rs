@@ -13,14 +13,11 @@ use tracing::debug;
 
 use super::resume::SessionFile;
 use crate::client::Client;
-use crate::client::negotiate::{is_temporary, write_if_supported};
+use crate::client::negotiate::is_temporary;
 use crate::error::Result;
 
 /// A hypervisor changes the first for a cloned virtual machine. The preparation of an image resets the second.
 const HOST_FILES: [&str; 2] = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
-
-/// How often an agent asks whether its cluster has been upgraded far enough to record its host.
-const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The pause after a failed attempt.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -51,27 +48,21 @@ pub(super) fn identification(machine: &MachineName, incarnation: &Incarnation, h
         .into()
 }
 
-/// Sends an [`identification`]. Returns whether the cluster supports it, and fails only if a retry may help.
-pub(super) async fn identify(client: &Client, command: &Command) -> Result<bool> {
-    match write_if_supported(client, command.clone()).await {
-        Ok(reply) => Ok(reply.is_some()),
-        Err(error) if is_temporary(&error) => Err(error),
+/// Sends an [`identification`]. Fails only if a retry may help.
+pub(super) async fn identify(client: &Client, command: &Command) -> Result<()> {
+    match client.write(command.clone()).await {
+        Err(error) if is_temporary(&error) => return Err(error),
         // A machine that the cluster does not know yet has no host to be told from.
-        Err(error) => {
-            debug!(%error, "the cluster did not record this machine's host");
-            Ok(true)
-        }
+        Err(error) => debug!(%error, "the cluster did not record this machine's host"),
+        Ok(_) => {}
     }
+    Ok(())
 }
 
 /// Repeats an [`identification`] until the cluster has it.
 pub(super) async fn register(client: &Client, command: &Command) {
-    loop {
-        match identify(client, command).await {
-            Ok(true) => return,
-            Ok(false) => sleep(UPGRADE_CHECK_INTERVAL).await,
-            Err(_) => sleep(RETRY_AFTER).await,
-        }
+    while identify(client, command).await.is_err() {
+        sleep(RETRY_AFTER).await;
     }
 }
 

@@ -16,10 +16,10 @@ use tracing::{debug, info, warn};
 use super::resume::{SavedSession, SessionFile};
 use crate::client::Client;
 use crate::client::keepalive::Keeper;
-use crate::client::negotiate::{is_temporary, write_if_supported};
+use crate::client::negotiate::is_temporary;
 use crate::limits::CLOCK_RATE_ERROR;
 
-/// The pause after a failed attempt, and while the cluster's feature level is too low.
+/// The pause after a failed attempt.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// A resumed session, with the TTL that it should have.
@@ -77,10 +77,9 @@ impl TtlChange<'_> {
 
         let (machine, sequence, waited_ms) = (self.machine.clone(), began.0, waited(began).as_millis() as u64);
         let command = MachineCommand::SetTtl { machine, session, sequence, ttl_ms, waited_ms };
-        match write_if_supported(&self.client.sharing(), command.into()).await {
-            Ok(Some(Reply::Version(current))) => Ok(current),
-            Ok(Some(other)) => Err((format!("unexpected response: {other:?}"), true)),
-            Ok(None) => Err(("upgrade the voters, and run `leaseward node finish-upgrade`".to_owned(), false)),
+        match self.client.sharing().write(command.into()).await {
+            Ok(Reply::Version(current)) => Ok(current),
+            Ok(other) => Err((format!("unexpected response: {other:?}"), true)),
             Err(error) => Err((error.to_string(), !is_temporary(&error))),
         }
     }

@@ -191,9 +191,9 @@ async fn files_changed(tls: &Tls, reported: &Credentials) {
     }
 }
 
-/// Waits until the node has a reason for another check-in. Returns at once if the node cannot wait for that.
+/// Waits until the node has a reason for another check-in. Returns at once if no renewals would detect its loss.
 async fn check_in_needed(sharing: &Client, reported: &Credentials) {
-    let Some(connection) = sharing.open_connection().filter(|open| sharing.may_idle(open)) else { return };
+    let Some(connection) = sharing.open_connection().filter(|_| sharing.owner().is_some()) else { return };
     let request = RpcRequest::Idle(IdlePoll::Certificate(reported.status(), reported.trust.revision));
     if sharing.request_on(&connection, &request, IDLE_POLL_WAIT + VIEW_WITHIN).await.is_err() {
         // The members of a lost voter must renew first.

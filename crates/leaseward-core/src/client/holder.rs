@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::Client;
-use crate::client::negotiate::{Negotiator, is_temporary, unexpected};
+use crate::client::negotiate::{is_temporary, unexpected};
 use crate::error::{Error, Result};
 use crate::limits::{QUEUE_RETRY, VIEW_WITHIN, WRITE_WITHIN};
 
@@ -90,19 +90,18 @@ impl HolderWatch {
 struct Reader {
     client: Client,
     lease: LeaseName,
-    negotiator: Negotiator,
 }
 
 impl Reader {
     fn new(client: Client, lease: LeaseName) -> Self {
-        Self { client, lease, negotiator: Negotiator::default() }
+        Self { client, lease }
     }
 
     async fn read(&mut self, after: Option<&LeaseView>) -> Result<LeaseView> {
         let known = after.map(|view| (view.revision, view.grant.as_ref().map(|grant| grant.token)));
         let request = RpcRequest::Lease { lease: self.lease.clone(), known };
         let timeout = if known.is_some() { VIEW_WITHIN } else { WRITE_WITHIN };
-        match self.negotiator.request(&self.client, &request, timeout).await? {
+        match self.client.request_any(&request, timeout).await? {
             RpcResponse::Lease(view) => Ok(view),
             other => Err(unexpected(&other)),
         }

@@ -1,50 +1,59 @@
-//! Sends the requests that nodes below some feature level cannot read.
+//! Finds a node that serves a request, and keeps commands from nodes of the previous release that cannot read them.
 //!
-//! Invariant: such a request goes only to a process that has reported that level. An older node would close the
-//! connection, and with it fail the renewals that share it.
+//! Invariant: a command goes only to a process that has reported its feature level.
 
 use std::fmt::Debug;
 use std::time::Duration;
 
 use leaseward_raft_proto::net::connection::Connection;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
-use leaseward_state::feature::TIMERS_AND_SERVICES;
-use leaseward_state::{Code, Command, Reply};
+use leaseward_state::poll::Respond;
+use leaseward_state::propose::{Committed, NotCommitted};
+use leaseward_state::{Code, Command, Reply, Request};
 use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, is_node_specific};
 use crate::error::{Error, Result};
-use crate::limits::{ATTEMPT, RETRY_PAUSE};
+use crate::limits::{ATTEMPT, RETRY_PAUSE, WRITE_WITHIN};
 
-/// Sends requests that need a feature level. A connection remembers its node's level, so that is requested only once.
-#[derive(Clone, Copy)]
-pub(crate) struct Negotiator {
-    needs: u32,
-}
-
-impl Default for Negotiator {
-    fn default() -> Self {
-        Self::requiring_level(TIMERS_AND_SERVICES)
-    }
-}
-
-impl Negotiator {
-    /// Returns one for requests that need this feature level.
-    pub(crate) fn requiring_level(needs: u32) -> Self {
-        Self { needs }
+impl Client {
+    /// Sends an idempotent request, and skips nodes that are silent or unavailable. Starts no attempt after `timeout`.
+    pub(crate) async fn request_any(&self, request: &RpcRequest, timeout: Duration) -> Result<RpcResponse> {
+        self.request_at_level(None, request, timeout).await
     }
 
-    /// Returns the client's connection, or `LW0107` if its node is too old.
-    pub(crate) async fn connection(self, client: &Client) -> Result<Connection> {
-        let connection = client.connection().await?;
-        let level = match connection.feature_level() {
-            Some(level) => level,
-            None => match accepted(connection.call(&RpcRequest::Status, ATTEMPT + client.allowance()).await?)? {
-                RpcResponse::Status(status) => status.feature_level,
-                other => return Err(unexpected(&other)),
+    /// Proposes an idempotent command, through a node that can decode it. The caller retries.
+    pub(crate) async fn write_negotiated(&self, command: Command) -> Result<()> {
+        let needs = command.feature_level();
+        let request = RpcRequest::Propose(Request { key: None, named: false, command });
+        match self.request_at_level(Some(needs), &request, WRITE_WITHIN).await? {
+            RpcResponse::Proposed(outcome) => match std::result::Result::<Committed, NotCommitted>::from(outcome) {
+                Ok(committed) => super::retry::refused_or(committed).map(drop),
+                Err(error) => {
+                    self.rotate(self.turn()).await;
+                    Err(error.into())
+                }
             },
-        };
-        let needs = self.needs;
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns the feature level that a connection's node can read. The connection remembers it.
+    pub(super) async fn level_of(&self, connection: &Connection) -> Result<u32> {
+        match connection.feature_level() {
+            Some(level) => Ok(level),
+            None => match accepted(connection.call(&RpcRequest::Status, ATTEMPT + self.allowance()).await?)? {
+                RpcResponse::Status(status) => Ok(status.feature_level),
+                other => Err(unexpected(&other)),
+            },
+        }
+    }
+
+    /// Returns the connection, or `LW0107` if its node is below the level.
+    async fn connection_at_level(&self, needs: Option<u32>) -> Result<Connection> {
+        let connection = self.connection().await?;
+        let Some(needs) = needs else { return Ok(connection) };
+        let level = self.level_of(&connection).await?;
         if level < needs {
             let why = format!(
                 "this request needs a node that supports feature level {needs}, but node {} supports \
@@ -56,25 +65,28 @@ impl Negotiator {
         Ok(connection)
     }
 
-    /// Sends an idempotent request, and skips nodes that are too old, silent or unavailable.
-    /// Starts no attempt after `timeout`.
-    pub(crate) async fn request(self, client: &Client, request: &RpcRequest, timeout: Duration) -> Result<RpcResponse> {
+    async fn request_at_level(
+        &self,
+        needs: Option<u32>,
+        request: &RpcRequest,
+        timeout: Duration,
+    ) -> Result<RpcResponse> {
         let (deadline, mut too_old) = (Instant::now() + timeout, 0);
         loop {
-            let connection = self.connection(client).await;
-            let turn = client.turn();
+            let connection = self.connection_at_level(needs).await;
+            let turn = self.turn();
             let error =
-                match async { accepted(connection?.call_heard(request, timeout + client.allowance()).await?) }.await {
+                match async { accepted(connection?.call_heard(request, timeout + self.allowance()).await?) }.await {
                     Ok(response) => return Ok(response),
                     Err(error) => error,
                 };
 
             too_old += usize::from(error.code() == Code::Unsupported);
-            if !is_temporary(&error) || too_old >= client.addresses().len() {
+            if !is_temporary(&error) || too_old >= self.addresses().len() {
                 return Err(error);
             }
 
-            client.rotate(turn).await;
+            self.rotate(turn).await;
             if Instant::now() + RETRY_PAUSE >= deadline {
                 return Err(error);
             }
@@ -104,6 +116,14 @@ pub(crate) fn accepted(response: RpcResponse) -> Result<RpcResponse> {
         RpcResponse::Failed { code, why } if code == Code::Unavailable => Err(Error::Unavailable(why)),
         RpcResponse::Failed { code, why } => Err(Error::Failed { code, why }),
         other => Ok(other),
+    }
+}
+
+/// Decodes the response to a poll.
+pub(crate) fn polled<P: Respond>(response: RpcResponse) -> Result<P::Response> {
+    match accepted(response)? {
+        RpcResponse::Polled(bytes) => P::decode(bytes.as_slice()).ok_or_else(|| unexpected(&"malformed data")),
+        other => Err(unexpected(&other)),
     }
 }
 

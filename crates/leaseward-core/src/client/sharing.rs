@@ -13,6 +13,8 @@ use leaseward_raft_proto::net::IdlePoll;
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::wire::RpcRequest;
 use leaseward_raft_proto::net::wire::timer::TimerQuery;
+use leaseward_state::machine::MachinePoll;
+use leaseward_state::named_polls::NamedPoll;
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -59,9 +61,11 @@ impl Client {
     /// without a disk or a leader, and the owner's renewals detect a silent one.
     pub(super) fn is_overload(&self, request: &RpcRequest, error: &CallError) -> bool {
         let needs_only_cpu = match request {
-            RpcRequest::View { known, .. } => known.0 != 0,
+            RpcRequest::Poll(poll) => {
+                matches!(poll.get(), Ok(NamedPoll::Machine(MachinePoll(_, known))) if known.0 != 0)
+            }
             RpcRequest::Status | RpcRequest::Questions { .. } | RpcRequest::Timers(TimerQuery::Needed(_)) => true,
-            RpcRequest::Idle(IdlePoll::View(_, known)) => known.0 != 0,
+            RpcRequest::Idle(IdlePoll::Machine(_, known)) => known.0 != 0,
             RpcRequest::Idle(_) => true,
             _ => false,
         };

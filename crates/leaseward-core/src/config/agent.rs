@@ -6,7 +6,6 @@ mod reload;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use leaseward_machine::Supervisor;
 use leaseward_raft::net::wire::{MachineView, VersionOrder};
@@ -45,9 +44,6 @@ pub(crate) fn places(config: &AgentConfig) -> SetPlaces {
 }
 
 impl Problems for SetPlaces {
-    // Every machine has this report.
-    const UPGRADE_POLL: Duration = Duration::from_secs(60);
-
     fn command(self, machine: MachineName, session: SessionId, _: u64) -> Command {
         ReportPlaces { machine, session, places: self }.into()
     }

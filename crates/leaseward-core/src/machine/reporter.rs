@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Only the newest report is sent, and only if the cluster may have a different one.
-//! - A node of an earlier release never gets a report, because it could not decode it.
+//! - A node never gets a report that it cannot decode.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ use crate::limits::REPORT_RESEND_AFTER;
 /// The first pause before a report is retried while the cluster's upgrade is unfinished. It doubles.
 const UPGRADE_POLL_FIRST: Duration = Duration::from_secs(1);
 
+/// The longest such pause.
+const UPGRADE_POLL_MAX: Duration = Duration::from_secs(5);
+
 /// The content of a report. The default is what the cluster assumes without one.
 pub(crate) trait Problems: Clone + Default + PartialEq {
-    /// The longest such pause.
-    const UPGRADE_POLL: Duration = Duration::from_secs(5);
-
     fn command(self, machine: MachineName, session: SessionId, sequence: u64) -> Command;
 }
 
@@ -67,7 +67,7 @@ impl Reporter {
                         return;
                     }
                     sleep(pause).await;
-                    pause = P::UPGRADE_POLL.min(pause * 2);
+                    pause = UPGRADE_POLL_MAX.min(pause * 2);
                 }
                 Err(Error::Refused(refusal)) => return warn!(%refusal, "the cluster refused the machine's report"),
                 Err(error) => {

@@ -17,8 +17,7 @@ use std::time::Duration;
 
 use leaseward_machine::ExecFailure;
 use leaseward_os::TaskSet;
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
-use leaseward_state::feature::TIMERS_AND_SERVICES;
+use leaseward_raft::net::wire::RpcRequest;
 use leaseward_state::service::{Activation, ServiceAction, ServiceCheck, ServiceOrder, ServicePoll, ServiceReport};
 use leaseward_state::text::public_reason;
 use leaseward_state::{FencingToken, MachineName, ServerName, ServiceName};
@@ -29,6 +28,7 @@ use tracing::{debug, info, warn};
 
 use crate::client::Client;
 use crate::client::keepalive::SessionStatus;
+use crate::client::negotiate::polled;
 use crate::error::Error;
 use crate::limits::REPORT_RESEND_AFTER;
 use crate::machine::AgentContext;
@@ -152,24 +152,17 @@ impl<H: ServiceHosts> Worker<H> {
     /// Returns `None` if there is nothing to do under this token.
     async fn read_order(&self) -> Option<ServiceOrder> {
         let machine = &self.shared.machine;
-        let request = RpcRequest::ServiceOrder { machine: machine.clone(), service: self.name.clone() };
-        let poll = ServicePoll(machine.clone(), self.name.clone());
+        let request = RpcRequest::Poll(ServicePoll(machine.clone(), self.name.clone()).into());
         loop {
             let client = self.shared.client();
             let turn = client.turn();
-            if let Ok(RpcResponse::Status(node)) =
-                client.ask_once(&RpcRequest::Status, READ_TIMEOUT + client.allowance()).await
-            {
-                // This node cannot decode the request. So the cluster has no services, and the lease is ordinary.
-                if node.feature_level < TIMERS_AND_SERVICES {
-                    return None;
-                }
-
-                // The read waits for the same commits as a renewal, which may be slow.
+            // A silent node is left quickly. The read itself waits for the same commits as a renewal, which may be slow.
+            if client.is_responsive(READ_TIMEOUT).await {
                 let timeout = READ_TIMEOUT.max(self.shared.status.borrow().remaining() / 2);
-                if let Ok(RpcResponse::ServiceOrder(order)) = client.ask_once(&request, timeout).await
-                    && let Ok(((_, order), _)) = client.with_extensions((self.name.clone(), order), poll.clone()).await
+                if let Ok(response) = client.ask_once(&request, timeout).await
+                    && let Ok(orders) = polled::<ServicePoll>(response)
                 {
+                    let ((_, order), _) = orders.read();
                     return order
                         .map(|order| *order)
                         .filter(|order| order.activation.token == self.token && !order.activation.fencing);

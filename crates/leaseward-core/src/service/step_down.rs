@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use leaseward_state::feature::REPLICAS;
 use leaseward_state::service::{ReplicaAction, ReplicaPoll};
 use leaseward_state::{MachineName, Revision, ServerName};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use crate::client::Client;
-use crate::client::negotiate::Negotiator;
 
 /// Covers `deactivate` and the wait for the target, with their default limits.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,20 +20,17 @@ const FAILURES_MAX: u32 = 3;
 /// Waits until no planned move off the server, or off the whole machine, is possible or in progress. If a primary
 /// remains, its stop is handled like a crash. Cancel safe.
 pub(crate) async fn step_down(client: &Client, machine: &MachineName, server: Option<&ServerName>) {
-    let (negotiator, mut failures) = (Negotiator::requiring_level(REPLICAS), 0);
+    let mut failures = 0;
     let is_leaving = |other: &ServerName| server.is_none_or(|server| server == other);
 
     let moves = async {
         while failures < FAILURES_MAX {
-            match client.replica_view(negotiator, ReplicaPoll(machine.clone(), Revision(0))).await {
-                Ok(view) => {
-                    let view = view.unwrap_or_default();
-                    match view.movable.into_iter().find(|(_, run)| is_leaving(&run.server)) {
-                        Some((service, run)) => drop(client.write(ReplicaAction::StepDown(run).on(&service)).await),
-                        None if view.busy.iter().any(is_leaving) => {}
-                        None => return,
-                    }
-                }
+            match client.replica_view(ReplicaPoll(machine.clone(), Revision(0))).await {
+                Ok(view) => match view.movable.into_iter().find(|(_, run)| is_leaving(&run.server)) {
+                    Some((service, run)) => drop(client.write(ReplicaAction::StepDown(run).on(&service)).await),
+                    None if view.busy.iter().any(is_leaving) => {}
+                    None => return,
+                },
                 Err(error) => {
                     debug!(%error, "cannot read which servers are primaries");
                     failures += 1;

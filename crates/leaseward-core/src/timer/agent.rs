@@ -24,7 +24,6 @@ use tokio_util::sync::CancellationToken;
 use self::sessions::Sessions;
 use crate::client::Client;
 use crate::client::keepalive::KeeperOptions;
-use crate::client::negotiate::Negotiator;
 use crate::machine::resume::resume;
 use crate::machine::{AgentConfig, AgentContext};
 use crate::timer::attempt::{Assignment, Ending};
@@ -32,7 +31,7 @@ use crate::timer::worker::{
     Executor, POLL_TIMEOUT, {self},
 };
 
-/// The pause after a failed poll, and while the cluster runs an earlier release.
+/// The pause after a failed poll.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// How long the worker waits for the machine's session to get a longer TTL from the settings.
@@ -66,10 +65,8 @@ pub(crate) fn run(session: &AgentContext<'_>, stop: CancellationToken) -> impl F
 /// Waits until a timer can run on this machine.
 pub(crate) async fn until_needed(client: Client, machine: &MachineName) {
     let request = RpcRequest::Timers(TimerQuery::Needed(machine.clone()));
-    let negotiator = Negotiator::default();
     loop {
-        let poll =
-            async { client.long_poll(&negotiator.connection(&client).await.ok()?, &request, POLL_TIMEOUT).await.ok() };
+        let poll = async { client.long_poll(&client.connection().await.ok()?, &request, POLL_TIMEOUT).await.ok() };
         match poll.await {
             Some((RpcResponse::Timers(TimerResponse::Needed(true)), _)) => return,
             Some((RpcResponse::Timers(_), _)) => {}

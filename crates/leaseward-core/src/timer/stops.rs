@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use leaseward_state::feature::TEMPLATE_INPUTS;
 use leaseward_state::timer::TimerStopsPoll;
 use leaseward_state::{FencingToken, SessionId, TimerName};
 use tokio::sync::{Notify, watch};
@@ -12,10 +11,9 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use crate::client::Client;
-use crate::client::negotiate::Negotiator;
 use crate::error::Error;
 
-/// The pause after a failed poll, and while the node runs an earlier release.
+/// The pause after a failed poll.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// The attempts to stop. One log entry starts attempts of several timers, so a token alone does not identify one.
@@ -36,7 +34,6 @@ impl StopRequests {
     }
 
     pub(super) async fn follow(&self, client: &Client, session: SessionId) -> Infallible {
-        let negotiator = Negotiator::requiring_level(TEMPLATE_INPUTS);
         loop {
             while self.attempts.is_closed() {
                 self.subscribed.notified().await;
@@ -44,10 +41,10 @@ impl StopRequests {
 
             let current = self.attempts.borrow().clone();
             let poll = async {
-                let connection = negotiator.connection(client).await?;
+                let connection = client.connection().await?;
                 tokio::select! {
                     biased;
-                    response = client.poll_negotiated(negotiator, TimerStopsPoll(session, current)) => response,
+                    response = client.poll_orders( TimerStopsPoll(session, current)) => response,
                     // The node that the worker has left may never learn of a stop.
                     () = connection.retired() => Err(Error::Unavailable("the worker switched to another node".into())),
                 }

@@ -11,8 +11,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use leaseward_os::{Backoff, TaskSet};
-use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
-use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::wire::RpcRequest;
 use leaseward_raft_proto::runtime::BoxedFuture;
 use leaseward_state::timer::{AttemptReport, AttemptResult, Run, TimerCommand, TimerPoll};
 use leaseward_state::{Command, Reply, Revision, SessionId, TimerName};
@@ -26,7 +25,7 @@ use super::stops::StopRequests;
 use crate::client::Client;
 use crate::client::clock::Moment;
 use crate::client::keepalive::Keeper;
-use crate::client::negotiate::unexpected;
+use crate::client::negotiate::polled;
 use crate::error::Error;
 
 /// A node answers a long poll within 10 s.
@@ -224,7 +223,7 @@ impl Worker<'_> {
     }
 
     async fn orders(&self, seen_revision: Revision) -> (Revision, Vec<(TimerName, Run)>) {
-        let request = RpcRequest::Timers(TimerQuery::Orders(self.keeper.session(), seen_revision));
+        let request = RpcRequest::Poll(TimerPoll(self.keeper.session(), seen_revision).into());
         let mut backoff = Backoff::new(RETRY_AFTER.0, RETRY_AFTER.1);
         loop {
             let turn = self.client.turn();
@@ -233,21 +232,12 @@ impl Worker<'_> {
                 self.keeper.session_status().wait_for(|status| status.held_revision > seen_revision).await.ok();
                 sleep(ORDERS_TIMEOUT + self.client.allowance()).await;
             };
-            let poll = async {
-                match self.client.ask_once(&request, POLL_TIMEOUT).await? {
-                    RpcResponse::Timers(TimerResponse::Orders(revision, runs)) => {
-                        self.client
-                            .with_extensions((revision, runs), TimerPoll(self.keeper.session(), seen_revision))
-                            .await
-                    }
-                    other => Err(unexpected(&other)),
-                }
-            };
+            let poll = async { polled::<TimerPoll>(self.client.ask_once(&request, POLL_TIMEOUT).await?) };
 
             tokio::select! {
                 biased;
                 response = poll => match response {
-                    Ok((orders, _)) => return orders,
+                    Ok(orders) => return orders.read().0,
                     Err(error) => debug!(%error, "failed to poll for timer runs; retrying"),
                 },
                 () = overdue => debug!("node has not delivered new timer runs; trying another"),

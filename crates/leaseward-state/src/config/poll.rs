@@ -13,11 +13,6 @@ use crate::state::State;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierVersionPoll(pub SetName, pub u64);
 
-impl EarlierVersionPoll {
-    /// The feature level that a node needs to read it.
-    pub const LEVEL: u32 = crate::feature::EARLIER_VERSIONS;
-}
-
 impl Poll for EarlierVersionPoll {
     fn permits(&self, state: &State, principal: &Principal) -> bool {
         state.grants(principal, &Permission::Look)

@@ -25,7 +25,7 @@ use tokio::time::{interval, sleep};
 use tracing::debug;
 
 use crate::client::Client;
-use crate::client::negotiate::{Negotiator, unexpected};
+use crate::client::negotiate::unexpected;
 use crate::error::{Error, Result};
 use crate::fetch::VoterSource;
 use crate::limits::{CONFIG_FILE_BYTES_MAX, CONFIG_RETRY, VIEW_WITHIN, WRITE_WITHIN};
@@ -99,14 +99,13 @@ impl FileFollower {
         }
     }
 
-    /// Returns the newest retained version below `number`, if the cluster can tell and the program may read it.
+    /// Returns the newest retained version below `number`, if the program may read it.
     pub(super) async fn version_before(&self, number: u64) -> Result<Option<VersionOrder>> {
         let request = RpcRequest::Poll(EarlierVersionPoll(self.set.clone(), number).into());
-        match Negotiator::requiring_level(EarlierVersionPoll::LEVEL).request(&self.client, &request, WRITE_WITHIN).await
-        {
+        match self.client.request_any(&request, WRITE_WITHIN).await {
             Ok(RpcResponse::Polled(bytes)) => Ok(EarlierVersionPoll::decode(bytes.as_slice()).flatten()),
             Ok(other) => Err(unexpected(&other)),
-            Err(error) if error.code() == Code::Unsupported || error.code() == Code::PermissionDenied => Ok(None),
+            Err(error) if error.code() == Code::PermissionDenied => Ok(None),
             Err(error) => Err(error),
         }
     }

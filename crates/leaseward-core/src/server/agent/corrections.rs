@@ -5,26 +5,23 @@ use std::time::Duration;
 use leaseward_machine::Supervisor;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::MachineName;
-use leaseward_state::feature::QUERIES;
 use leaseward_state::poll::Respond;
 use leaseward_state::server::TeardownPoll;
 use tokio::time::sleep;
 use tracing::debug;
 
 use crate::client::Client;
-use crate::client::negotiate::Negotiator;
 use crate::limits::ATTEMPT;
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs until cancelled. Sends nothing while no teardown is stuck.
 pub(super) async fn follow(client: Client, machine: MachineName, supervisor: Supervisor) {
-    let negotiator = Negotiator::requiring_level(QUERIES);
     loop {
         sleep(POLL_EVERY).await;
         for (server, token) in supervisor.stuck().await {
             let request = RpcRequest::Poll(TeardownPoll(machine.clone(), server.clone()).into());
-            match negotiator.request(&client, &request, ATTEMPT).await {
+            match client.request_any(&request, ATTEMPT).await {
                 Ok(RpcResponse::Polled(bytes)) => {
                     if let Some(spec) = TeardownPoll::decode(bytes.as_slice()).flatten() {
                         supervisor.correct(server, token, spec).await;

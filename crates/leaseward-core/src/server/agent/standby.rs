@@ -13,7 +13,6 @@ use leaseward_machine::internal::run_check;
 use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::ServerName;
-use leaseward_state::feature::{PREFERENCES, REPLICAS};
 use leaseward_state::standby::{CheckKind, PreferencePoll, ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
 use leaseward_state::text::public_reason;
 use tokio::sync::watch;
@@ -41,8 +40,7 @@ pub(super) async fn follow(
     views: watch::Receiver<MachineView>,
     status: watch::Receiver<SessionStatus>,
 ) {
-    let level = if kind == CheckKind::Standby { REPLICAS } else { PREFERENCES };
-    let mut polls = OrderPolls::new(&reporter.client, level, views, status);
+    let mut polls = OrderPolls::new(&reporter.client, views, status);
     let mut workers = BTreeMap::<ServerName, Worker>::new();
     while let Some(orders) = match kind {
         CheckKind::Standby => polls.next(StandbyPoll(reporter.machine.clone())).await,

@@ -8,7 +8,6 @@ use std::time::Duration;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_raft::runtime::random;
 use leaseward_state::extended::Extensions;
-use leaseward_state::machine::MachinePoll;
 use leaseward_state::{MachineName, Revision};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -41,11 +40,8 @@ pub(crate) async fn follow_views(
         let from = if is_shared && !was_shared { Revision(0) } else { seen_revision };
         was_shared = is_shared;
 
-        let view = async {
-            client.with_extensions(client.view(&machine, from).await?, MachinePoll(machine.clone(), from)).await
-        };
         let response = tokio::select! {
-            response = view => response,
+            response = client.view(&machine, from) => response,
             () = overdue(&mut status, seen_revision, delivery_timeout(ttl, seen_revision, misses) + client.allowance()) => {
                 misses += 1;
                 debug!("voter has not delivered new orders; trying another");

@@ -9,18 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::TaskSet;
+use leaseward_state::Revision;
 use leaseward_state::code::join_hook_output;
-use leaseward_state::feature::REPLICAS;
 use leaseward_state::service::{Duty, DutyResult, Position, ReplicaAction, ReplicaOrder, ReplicaPoll};
 use leaseward_state::text::public_reason;
-use leaseward_state::{Refusal, Revision};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, info, warn};
 
 use super::{Services, command, variables};
-use crate::client::negotiate::Negotiator;
-use crate::error::Error;
 use crate::limits::REPORT_RESEND_AFTER;
 use crate::service::hosts::{HostCommand, ServiceHost, ServiceHosts};
 
@@ -44,7 +41,7 @@ const QUOTED_MAX: usize = 100;
 
 /// Keeps one task for each duty, until the session ends. Cancelling kills their commands.
 pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
-    let (mut status, negotiator) = (services.status.clone(), Negotiator::requiring_level(REPLICAS));
+    let mut status = services.status.clone();
     let (mut seen_revision, mut tasks) = (Revision(0), TaskSet::new());
     let mut duties: Vec<(ReplicaOrder, DropGuard)> = Vec::new();
     loop {
@@ -56,7 +53,7 @@ pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
         // Duties run inside servers, so a machine without any needs no poll.
         let has_servers = status.borrow().held.keys().any(|lease| lease.server().is_some());
         let poll = ReplicaPoll(services.machine.clone(), announced);
-        let view = if has_servers { services.polls.replica_view(negotiator, poll).await } else { Ok(None) };
+        let view = if has_servers { services.polls.replica_view(poll).await.map(Some) } else { Ok(None) };
         let orders;
         (seen_revision, orders) = match view {
             Ok(None) => (announced, Vec::new()),
@@ -147,16 +144,12 @@ impl Progress {
 }
 
 /// Repeats a report until it is accepted. After a refusal, new orders cancel the duty.
-async fn report<H: ServiceHosts>(services: &Services<H>, order: &ReplicaOrder, mut result: DutyResult) {
+async fn report<H: ServiceHosts>(services: &Services<H>, order: &ReplicaOrder, result: DutyResult) {
     let (service, server) = (&order.service, &order.run.server);
     loop {
         let command = ReplicaAction::Report(order.run.clone(), order.duty, result.clone()).on(service);
         match services.client().write(command).await {
             Ok(_) => break,
-            // A cluster that is not upgraded yet must still not promote this instance.
-            Err(Error::Refused(Refusal::FeatureLevel { .. })) if matches!(result, DutyResult::Diverged(_)) => {
-                result = DutyResult::Failed("it became a primary without `activate`".into());
-            }
             Err(error) => debug!(%service, %server, %error, "the replica's report was not accepted"),
         }
         sleep(REPORT_RESEND_AFTER).await;

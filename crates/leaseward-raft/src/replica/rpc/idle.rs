@@ -38,7 +38,7 @@ impl PeerServer {
 
     async fn await_change(&self, caller: &Caller, poll: &IdlePoll) {
         match (poll, &caller.credential) {
-            (IdlePoll::View(machine, known), _) => {
+            (IdlePoll::Machine(machine, known) | IdlePoll::View(machine, known), _) => {
                 let poll = MachinePoll(machine.clone(), *known);
                 // This node may lag, and only the request's read can show that.
                 if !poll.is_linearizable() {
