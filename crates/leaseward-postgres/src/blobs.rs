@@ -9,7 +9,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::error::DatabaseError;
-use crate::head::{Reign, leads};
+use crate::head::{Leadership, leads};
 use crate::snapshot::PIECE_BYTES;
 use crate::tables::{DURABLE, Tables, Value, column, number};
 
@@ -82,7 +82,11 @@ impl Tables {
     }
 
     /// Marks unmarked blobs as unused, if `leadership` is current. Returns the mark, if any blob got it.
-    pub async fn mark_blobs(&mut self, leadership: Reign, digests: &[Digest]) -> Result<Option<u64>, DatabaseError> {
+    pub async fn mark_blobs(
+        &mut self,
+        leadership: Leadership,
+        digests: &[Digest],
+    ) -> Result<Option<u64>, DatabaseError> {
         let rows = collectable("mark IS NULL");
         let sql = format!("UPDATE @.blob SET mark = pg_current_xact_id()::text::bigint WHERE {rows} RETURNING mark");
         self.query(&sql, &leadership.and([digests.into()])).await?.first().map(|row| number(row, "mark")).transpose()
@@ -91,7 +95,7 @@ impl Tables {
     /// Deletes those of `digests` that still have `mark`, if `leadership` is current. Returns how many.
     pub async fn sweep_blobs(
         &mut self,
-        leadership: Reign,
+        leadership: Leadership,
         digests: &[Digest],
         mark: u64,
     ) -> Result<usize, DatabaseError> {

@@ -20,7 +20,7 @@ pub(crate) const ORIGINAL: &str = "(head.xmin = written_by AND head.tableoid = w
 /// Part of every update that keeps the row valid.
 pub(crate) const SIGNED: &str = "written_by = pg_current_xact_id()::xid";
 
-/// The condition of a leader's write. `$1` to `$3` are those of [`Reign::and`].
+/// The condition of a leader's write. `$1` to `$3` are those of [`Leadership::and`].
 pub(crate) fn leads() -> String {
     format!("{} AND timeline = {TIMELINE}", is_current())
 }
@@ -31,7 +31,7 @@ fn is_current() -> String {
 
 /// One term of one leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Reign {
+pub struct Leadership {
     /// The cluster ID.
     pub cluster: u128,
     /// The term, which each takeover increases.
@@ -40,7 +40,7 @@ pub struct Reign {
     pub leader: u64,
 }
 
-impl Reign {
+impl Leadership {
     /// Returns the parameters of [`leads`], followed by `more`.
     pub(crate) fn and<'a>(self, more: impl IntoIterator<Item = Value<'a>>) -> Vec<Value<'a>> {
         [self.cluster.into(), self.term.into(), self.leader.into()].into_iter().chain(more).collect()
@@ -64,7 +64,7 @@ pub struct Head {
     /// The version of the schema.
     pub version: u64,
     /// The newest term.
-    pub reign: Reign,
+    pub leadership: Leadership,
     /// Grows while the leader is alive.
     pub beat: u64,
     /// The oldest entry that is kept.
@@ -116,7 +116,7 @@ impl Head {
         let timeline: String = column(row, "timeline_now")?;
         Ok(Self {
             version: number(row, "version")?,
-            reign: Reign { cluster, term: number(row, "term")?, leader: number(row, "leader")? },
+            leadership: Leadership { cluster, term: number(row, "term")?, leader: number(row, "leader")? },
             beat: number(row, "beat")?,
             first_index: number(row, "first_index")?,
             last_index: number(row, "last_index")?,
@@ -144,7 +144,7 @@ impl Tables {
 
     /// Shows that the leader is alive, and records that its log is durable up to `last_index`, where it must end.
     /// Returns whether it still leads. A read would not do: a primary without its synchronous standby serves reads.
-    pub async fn confirm(&mut self, leadership: Reign, last_index: u64) -> Result<bool, DatabaseError> {
+    pub async fn confirm(&mut self, leadership: Leadership, last_index: u64) -> Result<bool, DatabaseError> {
         modelled!(self, confirm(leadership, last_index));
         let sql = format!(
             "UPDATE @.head SET beat = beat + 1, confirmed_index = $4, {SIGNED} WHERE {} AND last_index = $4 RETURNING 1",
@@ -160,7 +160,7 @@ impl Tables {
         observed: &Head,
         node: u64,
         is_invited: bool,
-    ) -> Result<Option<Reign>, DatabaseError> {
+    ) -> Result<Option<Leadership>, DatabaseError> {
         modelled!(self, take_over(observed, node, is_invited));
         let sql = format!(
             "UPDATE @.head SET term = term + 1, leader = $4, beat = beat + 1, timeline = $5,
@@ -177,8 +177,8 @@ impl Tables {
             observed.beat.into(),
             wait_ms.into(),
         ];
-        let has_won = !self.query(&sql, &observed.reign.and(values)).await?.is_empty();
-        Ok(has_won.then_some(Reign { term: observed.reign.term + 1, leader: node, ..observed.reign }))
+        let has_won = !self.query(&sql, &observed.leadership.and(values)).await?.is_empty();
+        Ok(has_won.then_some(Leadership { term: observed.leadership.term + 1, leader: node, ..observed.leadership }))
     }
 
     /// Stops a cluster until [`Tables::install`] replaces it. The first reason is kept. Returns whether the tables are
@@ -195,7 +195,7 @@ impl Tables {
         let sql = format!(
             "UPDATE @.head SET halted = $2 WHERE cluster = $1 AND halted IS NULL AND {TIMELINE} = $3 AND {DURABLE}"
         );
-        self.query(&sql, &[observed.reign.cluster.into(), reason.into(), observed.timeline.as_str().into()])
+        self.query(&sql, &[observed.leadership.cluster.into(), reason.into(), observed.timeline.as_str().into()])
             .await
             .map(drop)
     }

@@ -37,7 +37,7 @@ pub use database::{
     Database, can_authenticate, certificate_expiry, exemption, inherited_options, keep_addresses_in, set_exempt,
 };
 pub use error::DatabaseError;
-pub use head::{Head, Position, Reign};
+pub use head::{Head, Leadership, Position};
 pub use lock::is_head_locked;
 pub use log::Poll;
 #[cfg(feature = "simulation")]

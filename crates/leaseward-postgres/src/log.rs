@@ -1,7 +1,7 @@
 //! Appends to the log and reads it.
 
 use crate::error::DatabaseError;
-use crate::head::{Head, Position, Reign, SIGNED, leads};
+use crate::head::{Head, Leadership, Position, SIGNED, leads};
 use crate::tables::{Tables, column, number};
 
 /// The most entries in one poll.
@@ -26,7 +26,12 @@ pub struct Poll {
 
 impl Tables {
     /// Appends an entry after `last_index`, which also counts as [`Tables::confirm`]. Returns whether it did.
-    pub async fn append(&mut self, leadership: Reign, last_index: u64, entry: &[u8]) -> Result<bool, DatabaseError> {
+    pub async fn append(
+        &mut self,
+        leadership: Leadership,
+        last_index: u64,
+        entry: &[u8],
+    ) -> Result<bool, DatabaseError> {
         modelled!(self, append(leadership, last_index, entry));
         let sql = format!(
             "WITH won AS (

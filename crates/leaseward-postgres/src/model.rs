@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::database::Model;
 use crate::error::DatabaseError;
-use crate::{Database, Head, Poll, Position, Reign, SCHEMA_VERSION};
+use crate::{Database, Head, Leadership, Poll, Position, SCHEMA_VERSION};
 
 const RETRANSMIT_AFTER: Duration = Duration::from_millis(200);
 
@@ -153,7 +153,7 @@ impl Session {
             rows.log.entry(index).or_insert((Position { index, ..Position::default() }, Vec::new()));
             rows.head.is_none().then(|| Head {
                 version: SCHEMA_VERSION,
-                reign: Reign { cluster, ..Reign::default() },
+                leadership: Leadership { cluster, ..Leadership::default() },
                 first_index: index,
                 last_index: index,
                 confirmed_index: index,
@@ -166,11 +166,11 @@ impl Session {
         .await
     }
 
-    pub(crate) async fn confirm(&self, leadership: Reign, last_index: u64) -> Outcome<bool> {
+    pub(crate) async fn confirm(&self, leadership: Leadership, last_index: u64) -> Outcome<bool> {
         self.update(|rows| Some(Head { confirmed_index: last_index, ..rows.head_at(leadership, last_index)? })).await
     }
 
-    pub(crate) async fn append(&self, leadership: Reign, last_index: u64, entry: &[u8]) -> Outcome<bool> {
+    pub(crate) async fn append(&self, leadership: Leadership, last_index: u64, entry: &[u8]) -> Outcome<bool> {
         self.update(|rows| {
             let head = rows.head_at(leadership, last_index)?;
             let index = last_index + 1;
@@ -181,20 +181,20 @@ impl Session {
         .await
     }
 
-    pub(crate) async fn take_over(&self, observed: &Head, node: u64, is_invited: bool) -> Outcome<Option<Reign>> {
-        let reign = Reign { term: observed.reign.term + 1, leader: node, ..observed.reign };
+    pub(crate) async fn take_over(&self, observed: &Head, node: u64, is_invited: bool) -> Outcome<Option<Leadership>> {
+        let leadership = Leadership { term: observed.leadership.term + 1, leader: node, ..observed.leadership };
         let has_won = self.update(|rows| {
             let head = rows
-                .head_at(observed.reign, observed.last_index)
+                .head_at(observed.leadership, observed.last_index)
                 .filter(|head| is_invited || head.beat == observed.beat)?;
-            Some(Head { reign, ..head })
+            Some(Head { leadership, ..head })
         });
-        Ok(has_won.await?.then_some(reign))
+        Ok(has_won.await?.then_some(leadership))
     }
 }
 
 impl Rows {
-    fn head_at(&self, leadership: Reign, last_index: u64) -> Option<Head> {
-        self.head.clone().filter(|head| head.reign == leadership && head.last_index == last_index)
+    fn head_at(&self, leadership: Leadership, last_index: u64) -> Option<Head> {
+        self.head.clone().filter(|head| head.leadership == leadership && head.last_index == last_index)
     }
 }

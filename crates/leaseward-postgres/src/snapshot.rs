@@ -3,7 +3,7 @@
 //! Invariant: `head` names a snapshot only after all of its chunks are stored.
 
 use crate::error::DatabaseError;
-use crate::head::{Head, Reign, SIGNED, leads};
+use crate::head::{Head, Leadership, SIGNED, leads};
 use crate::tables::{DURABLE, Tables, column};
 
 /// The size of a snapshot's chunks, in bytes. Larger commits would delay the leader's.
@@ -30,7 +30,7 @@ impl Tables {
     pub async fn piece(&mut self, head: &Head, chunk: u64) -> Result<Option<Vec<u8>>, DatabaseError> {
         modelled!(self, piece(chunk));
         let sql = "SELECT bytes FROM @.snapshot WHERE cluster = $1 AND log_index = $2 AND piece = $3";
-        let rows = self.query(sql, &[head.reign.cluster.into(), head.snapshot_index.into(), chunk.into()]).await?;
+        let rows = self.query(sql, &[head.leadership.cluster.into(), head.snapshot_index.into(), chunk.into()]).await?;
         rows.first().map(|row| column(row, "bytes")).transpose()
     }
 
@@ -49,12 +49,12 @@ impl Tables {
             leads()
         );
         let values = [index.into(), chunk_count.into(), observed.log_bytes.into(), observed.snapshot_index.into()];
-        self.query(&sql, &observed.reign.and(values)).await.map(drop)
+        self.query(&sql, &observed.leadership.and(values)).await.map(drop)
     }
 
     /// Deletes the entries and snapshots that the cluster no longer needs, and the uploads that the leaders before
     /// this one abandoned. `began` is the first entry of this leader's term.
-    pub async fn purge(&mut self, leadership: Reign, began: u64) -> Result<(), DatabaseError> {
+    pub async fn purge(&mut self, leadership: Leadership, began: u64) -> Result<(), DatabaseError> {
         let sql = format!(
             "WITH kept AS (SELECT first_index, snapshot_index FROM @.head WHERE {}),
                  old_log AS (DELETE FROM @.log WHERE log_index < (SELECT first_index FROM kept))

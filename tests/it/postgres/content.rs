@@ -8,7 +8,7 @@ use std::time::Duration;
 use leaseward::Cluster;
 use leaseward::types::Settings;
 use leaseward_core::internal::{Voter, download_all, upload_all};
-use leaseward_raft::postgres::{BULK_WITHIN, Reign, Tables};
+use leaseward_raft::postgres::{BULK_WITHIN, Leadership, Tables};
 use leaseward_raft::{Database, Start, StartOptions};
 use leaseward_state::config::Digest;
 use leaseward_sync::{BlobStore, digest_of};
@@ -155,7 +155,7 @@ async fn sweep_needs_the_current_term_and_an_unclaimed_mark() {
     assert!(tables.install(7, 1, 0, None).await.unwrap());
     let all @ [claimed, rewritten, _] = [1, 2, 3].map(|byte| Digest([byte; 32]));
     tables.put_blobs(&all.map(|digest| (digest, vec![0]))).await.unwrap();
-    let old = Reign { cluster: 7, ..Reign::default() };
+    let old = Leadership { cluster: 7, ..Leadership::default() };
     let mark = tables.mark_blobs(old, &all).await.unwrap().unwrap();
     assert_eq!(tables.claim_blobs(&[claimed, Digest([9; 32])]).await.unwrap(), [claimed]);
     tables.put_blobs(&[(rewritten, vec![1])]).await.unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leaseward_raft::Database;
-use leaseward_raft::postgres::{Head, Reign, Tables};
+use leaseward_raft::postgres::{Head, Leadership, Tables};
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::{WAIT_MAX, eventually};
 
@@ -16,7 +16,7 @@ async fn head(tables: &mut Tables) -> Head {
 }
 
 /// Creates a log that ends at index 1, led by node 1.
-async fn log_with_leader(postgres: &Postgres) -> (Tables, Reign) {
+async fn log_with_leader(postgres: &Postgres) -> (Tables, Leadership) {
     let mut tables = tables(postgres, WAIT_MAX);
     tables.create_schema().await.expect("created");
     assert_eq!(tables.install(7, 1, 0, None).await, Ok(true));
@@ -32,17 +32,17 @@ async fn append_and_takeover_race_has_exactly_one_winner() {
     for node in 2..100 {
         let log_head = head(&mut rival).await;
         let (appended, won) = tokio::join!(
-            leader.append(log_head.reign, log_head.last_index, b"x"),
+            leader.append(log_head.leadership, log_head.last_index, b"x"),
             rival.take_over(&log_head, node, true)
         );
         let (appended, last) = (appended.unwrap(), head(&mut rival).await.last_index);
         assert_ne!(appended, won.unwrap().is_some());
         assert_eq!(last, log_head.last_index + u64::from(appended));
-        assert_eq!(leader.confirm(log_head.reign, last).await, Ok(appended));
+        assert_eq!(leader.confirm(log_head.leadership, last).await, Ok(appended));
     }
     let log_head = head(&mut rival).await;
     assert_eq!(postgres.sql("SELECT count(*) FROM leaseward.log").await, log_head.last_index.to_string());
-    assert_eq!(leader.confirm(log_head.reign, log_head.last_index).await, Ok(true));
+    assert_eq!(leader.confirm(log_head.leadership, log_head.last_index).await, Ok(true));
     assert_eq!(rival.take_over(&log_head, 100, false).await, Ok(None), "the leader is alive");
     assert_eq!(rival.install(8, 1, 0, Some(7)).await, Ok(false), "the cluster is not halted");
 }

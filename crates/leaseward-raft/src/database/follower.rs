@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_postgres::{DatabaseError, Reign, SCHEMA_VERSION, Tables, is_head_locked, set_attempt_timeout};
+use leaseward_postgres::{DatabaseError, Leadership, SCHEMA_VERSION, Tables, is_head_locked, set_attempt_timeout};
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
@@ -89,13 +89,13 @@ async fn handle_verify_error(log: &DatabaseLog, tables: &mut Tables, verify_erro
 async fn follow(
     log: &DatabaseLog,
     tables: &mut Tables,
-    resumes: Option<Reign>,
+    resumes: Option<Leadership>,
     is_starting: bool,
-) -> Result<(Reign, u64), Fault> {
+) -> Result<(Leadership, u64), Fault> {
     let (own_id, timing, mut invited) = (log.node.identity.node, log.node.settings.timing, log.invited.subscribe());
     let spread = timing.election_max.saturating_sub(timing.election_min);
     let election = timing.election_min + spread * (random::unique() % 100) as u32 / 100;
-    let mut observed: Option<(Reign, u64, Instant)> = None;
+    let mut observed: Option<(Leadership, u64, Instant)> = None;
     let mut one_way_since = None;
 
     loop {
@@ -103,21 +103,21 @@ async fn follow(
         let polled_at = Instant::now();
         let head = catch_up(log, tables, 0).await?;
         let since = match observed {
-            Some((leadership, beat, since)) if leadership == head.reign && beat == head.beat => since,
+            Some((leadership, beat, since)) if leadership == head.leadership && beat == head.beat => since,
             before => {
-                if before.is_some_and(|(leadership, ..)| leadership == head.reign) {
+                if before.is_some_and(|(leadership, ..)| leadership == head.leadership) {
                     log.health.record_success();
                 }
                 let now = Instant::now();
-                observed = Some((head.reign, head.beat, now));
+                observed = Some((head.leadership, head.beat, now));
                 now
             }
         };
 
         log.metrics.send_if_modified(|metrics| {
             let before = (metrics.current_term, metrics.current_leader);
-            metrics.current_term = head.reign.term;
-            metrics.current_leader = Some(head.reign.leader).filter(|leader| ![0, own_id].contains(leader));
+            metrics.current_term = head.leadership.term;
+            metrics.current_leader = Some(head.leadership.leader).filter(|leader| ![0, own_id].contains(leader));
             before != (metrics.current_term, metrics.current_leader)
         });
         if log.applier.index() < head.confirmed_index {
@@ -125,10 +125,11 @@ async fn follow(
         }
 
         let voters: Vec<_> = log.metrics.borrow().membership_config.membership().voter_ids().collect();
-        one_way_since = is_one_way(log, head.reign.leader).then(|| one_way_since.unwrap_or(polled_at));
-        let replaces_live_leader = *invited.borrow_and_update() == Some(head.reign.term)
+        one_way_since = is_one_way(log, head.leadership.leader).then(|| one_way_since.unwrap_or(polled_at));
+        let replaces_live_leader = *invited.borrow_and_update() == Some(head.leadership.term)
             || one_way_since.is_some_and(|since| polled_at >= since + election);
-        let is_due = polled_at >= since + election || resumes == Some(head.reign) || is_starting && voters == [own_id];
+        let is_due =
+            polled_at >= since + election || resumes == Some(head.leadership) || is_starting && voters == [own_id];
         let is_overdue = polled_at >= since + beat(timing) + log.statement_timeout(1);
         if voters.contains(&own_id) && (replaces_live_leader || is_due && !is_head_locked(tables, is_overdue).await?) {
             // The takeover waits behind a live leader's commit.

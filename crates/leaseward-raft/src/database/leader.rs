@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use leaseward_os::TaskSet;
-use leaseward_postgres::{DatabaseError, Reign, Tables, set_attempt_timeout};
+use leaseward_postgres::{DatabaseError, Leadership, Tables, set_attempt_timeout};
 use leaseward_state::Term;
 use leaseward_state::propose::NotCommitted;
 use openraft::ServerState;
@@ -34,7 +34,7 @@ const SHORT_TTL_BEATS: u128 = 20;
 struct Leader<'a> {
     log: &'a DatabaseLog,
     tables: &'a mut Tables,
-    leadership: Reign,
+    leadership: Leadership,
     last: LogPosition,
     jobs: mpsc::UnboundedReceiver<Job>,
     /// Jobs that were deferred behind renewals. They precede those in `jobs`.
@@ -47,7 +47,7 @@ struct Leader<'a> {
 pub(super) async fn lead(
     log: &Arc<DatabaseLog>,
     tables: &mut Tables,
-    leadership: Reign,
+    leadership: Leadership,
     last_index: u64,
 ) -> Result<(), Fault> {
     // The takeover's commit has made the rest of the log durable.

@@ -77,7 +77,7 @@ fn scratch(data: &Path, cluster: u128) -> Result<Snapshots, DatabaseError> {
 /// Returns the snapshot with as much of the log as follows it without a gap, confirmed or not. Returns `None` if the
 /// snapshot is incomplete. `data` is the locked data directory.
 pub(crate) async fn load(tables: &mut Tables, head: &Head, data: &Path) -> Result<Option<Image>, DatabaseError> {
-    let cluster = head.reign.cluster;
+    let cluster = head.leadership.cluster;
     let snapshot = download(tables, &scratch(data, cluster)?, head).await;
     std::fs::remove_dir_all(data.join(SCRATCH)).ok();
     let Some((state, applied)) = snapshot? else { return Ok(None) };
@@ -85,7 +85,7 @@ pub(crate) async fn load(tables: &mut Tables, head: &Head, data: &Path) -> Resul
 
     loop {
         let from = image.index;
-        let poll = tables.poll(0, Some(from)).await?.filter(|poll| poll.head.reign.cluster == cluster);
+        let poll = tables.poll(0, Some(from)).await?.filter(|poll| poll.head.leadership.cluster == cluster);
         for bytes in poll.into_iter().flat_map(|poll| poll.entries) {
             let entry = decode(&bytes)?;
             if entry.position.index != image.index + 1 {

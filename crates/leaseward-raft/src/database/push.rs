@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use leaseward_postgres::Reign;
+use leaseward_postgres::Leadership;
 use openraft::ServerState;
 use tokio::time::{sleep, timeout};
 
@@ -15,7 +15,7 @@ use crate::stored::{Entry, LogPosition, Vote};
 use crate::types::NodeId;
 
 /// Serves every other node until it is cancelled.
-pub(super) async fn run(log: Arc<DatabaseLog>, leadership: Reign) {
+pub(super) async fn run(log: Arc<DatabaseLog>, leadership: Leadership) {
     let mut published = log.node.published.clone();
     loop {
         let members = published.borrow().applied.membership.clone();
@@ -38,7 +38,7 @@ fn positions(log: &DatabaseLog, update: impl FnOnce(&mut BTreeMap<NodeId, Option
     });
 }
 
-async fn feed(log: &DatabaseLog, leadership: Reign, node: NodeId, address: &str) {
+async fn feed(log: &DatabaseLog, leadership: Leadership, node: NodeId, address: &str) {
     let (mut published, timing) = (log.node.published.clone(), log.node.settings.timing);
     let (vote, mut previous) = (Vote { term: leadership.term, node: leadership.leader, committed: true }, None);
     loop {

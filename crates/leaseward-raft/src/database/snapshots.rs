@@ -7,7 +7,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_postgres::{BULK_WITHIN, DatabaseError, Head, PIECE_BYTES, Reign, Tables};
+use leaseward_postgres::{BULK_WITHIN, DatabaseError, Head, Leadership, PIECE_BYTES, Tables};
 use leaseward_state::{Code, State};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
@@ -94,7 +94,7 @@ pub(super) async fn install(log: &DatabaseLog, head: &Head) -> Result<(), Databa
 }
 
 /// Runs while this node leads, in the term that `began` at this index.
-pub(super) async fn compact(log: Arc<DatabaseLog>, leadership: Reign, began: u64) {
+pub(super) async fn compact(log: Arc<DatabaseLog>, leadership: Leadership, began: u64) {
     let mut tables = Tables::new(log.node.database.clone(), BULK_WITHIN);
     let (mut purged, mut has_failed) = (None, false);
     // A retry stores the same snapshot, so failed uploads do not pile up.
@@ -107,7 +107,7 @@ pub(super) async fn compact(log: Arc<DatabaseLog>, leadership: Reign, began: u64
                 // No other node may be there to notice.
                 return tables.halt(leadership.cluster, "rows of the log or the snapshot were deleted").await.map(drop);
             };
-            if head.reign != leadership {
+            if head.leadership != leadership {
                 return Ok(());
             }
             log.health.verified(&log.node.database, &head);

@@ -35,7 +35,7 @@ pub(crate) fn verify(
     };
     let head = &poll.head;
     let visible_locally = |reason: String| Err(VerifyError::VisibleLocally(Box::new(head.clone()), reason));
-    let (own_cluster, stored) = (ClusterId::of(cluster), ClusterId::of(head.reign.cluster));
+    let (own_cluster, stored) = (ClusterId::of(cluster), ClusterId::of(head.leadership.cluster));
 
     if head.version > SCHEMA_VERSION {
         return Err(VerifyError::Newer(head.version));
@@ -75,7 +75,7 @@ pub(crate) fn verify(
         };
         let reason = format!("{cause} the committed log entry {index}");
         // A leader on the promoted standby pushes its entries to followers that may still poll the old primary.
-        if lossless_failover && !head.is_promoted && term > head.reign.term {
+        if lossless_failover && !head.is_promoted && term > head.leadership.term {
             return Err(VerifyError::Behind(Box::new(head.clone()), reason));
         }
         return visible_locally(reason);
@@ -104,7 +104,7 @@ mod tests {
 
     fn error_after(lossless_failover: bool, change: impl FnOnce(&mut Poll)) -> Option<VerifyError> {
         let mut poll = Poll::default();
-        (poll.head.reign.cluster, poll.head.first_index, poll.head.last_index) = (generation(1, 0), 1, 20);
+        (poll.head.leadership.cluster, poll.head.first_index, poll.head.last_index) = (generation(1, 0), 1, 20);
         poll.verified = Some(Position { index: 10, term: 3, leader: 1 });
         change(&mut poll);
         verify(Some(poll), generation(1, 0), Some(LogPosition { term: 3, node: 1, index: 10 }), lossless_failover).err()
@@ -127,8 +127,9 @@ mod tests {
 
     #[test]
     fn only_a_host_that_lacks_a_whole_term_may_be_the_old_primary() {
-        let lacking =
-            |is_lossless, term| error_after(is_lossless, |poll| (poll.verified, poll.head.reign.term) = (None, term));
+        let lacking = |is_lossless, term| {
+            error_after(is_lossless, |poll| (poll.verified, poll.head.leadership.term) = (None, term))
+        };
         assert_matches!(lacking(true, 2), Some(VerifyError::Behind(..)));
         assert_matches!(lacking(true, 3), Some(VerifyError::VisibleLocally(..)));
         assert_matches!(lacking(false, 2), Some(VerifyError::VisibleLocally(..)));
@@ -143,10 +144,10 @@ mod tests {
 
     #[test]
     fn only_a_later_generation_is_followed_and_a_foreign_cluster_is_left_alone() {
-        let error_for_cluster = |cluster| error_after(false, |poll| poll.head.reign.cluster = cluster);
+        let error_for_cluster = |cluster| error_after(false, |poll| poll.head.leadership.cluster = cluster);
         assert_eq!(error_for_cluster(generation(2, 0)), Some(VerifyError::Recovered));
         for rival in [generation(0, 0), generation(1, 5)] {
-            assert_matches!(error_for_cluster(rival), Some(VerifyError::VisibleLocally(head, _)) if head.reign.cluster == rival);
+            assert_matches!(error_for_cluster(rival), Some(VerifyError::VisibleLocally(head, _)) if head.leadership.cluster == rival);
         }
         assert_matches!(error_for_cluster(9 << 64), Some(VerifyError::VisibleToAll(_)));
     }

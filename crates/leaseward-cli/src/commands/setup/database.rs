@@ -5,7 +5,7 @@
 use std::env;
 use std::time::Duration;
 
-use leaseward_raft::postgres::{Reign, Tables, certificate_expiry, complete_url, inherited_options, survey};
+use leaseward_raft::postgres::{Leadership, Tables, certificate_expiry, complete_url, inherited_options, survey};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_raft::storage::identity::Identity;
@@ -145,7 +145,9 @@ pub(super) async fn check(database: &Database, cluster: Option<u128>) -> Result<
                 .hint("leaseward leasing recover --help      if all of its nodes are lost"));
         }
         (None, Some(_)) => "no cluster",
-        (Some(head), Some(local_cluster)) if ClusterId::of(head.reign.cluster).lineage() != local_cluster.lineage() => {
+        (Some(head), Some(local_cluster))
+            if ClusterId::of(head.leadership.cluster).lineage() != local_cluster.lineage() =>
+        {
             "another cluster"
         }
         (Some(head), Some(_)) if head.is_copy => "only a copy of the cluster",
@@ -167,7 +169,7 @@ pub(super) async fn prepare(database: &Database) -> Result<(), Diagnostic> {
     }
     tables.create_schema().await?;
     // No cluster has the ID 0, so this update changes nothing.
-    tables.confirm(Reign::default(), 0).await.map(drop).map_err(|error| {
+    tables.confirm(Leadership::default(), 0).await.map(drop).map_err(|error| {
         Diagnostic::from(error).hint("the role needs SELECT, INSERT, UPDATE and DELETE on the schema's tables")
     })
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::Backoff;
-use leaseward_raft::postgres::Reign;
+use leaseward_raft::postgres::Leadership;
 use leaseward_state::config::Digest;
 use leaseward_sync::DigestSet;
 use leaseward_sync::format::manifest;
@@ -158,7 +158,7 @@ impl Maintenance {
         if status.leader != Some(status.node) {
             return Ok(());
         }
-        let leadership = Reign { cluster: self.content.replica.cluster(), term: status.term, leader: status.node };
+        let leadership = Leadership { cluster: self.content.replica.cluster(), term: status.term, leader: status.node };
         let mut removed = 0;
         for (mark, digests) in unused {
             let Some(mark) = mark else {

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use leaseward_raft::postgres::{BULK_WITHIN, PIECE_BYTES, Reign, Tables};
+use leaseward_raft::postgres::{BULK_WITHIN, Leadership, PIECE_BYTES, Tables};
 use leaseward_raft::{Database, DatabaseError, Frames};
 use leaseward_state::config::Digest;
 use leaseward_sync::BlobStore;
@@ -121,7 +121,7 @@ impl BlobTable {
     }
 
     /// Marks blobs as unused. Returns the marks.
-    pub(super) async fn mark(&self, leadership: Reign, digests: &[Digest]) -> Result<Vec<u64>> {
+    pub(super) async fn mark(&self, leadership: Leadership, digests: &[Digest]) -> Result<Vec<u64>> {
         let mut marks = Vec::new();
         for batch in digests.chunks(ROWS) {
             marks.extend(self.tables.lock().await.mark_blobs(leadership, batch).await.map_err(failed)?);
@@ -130,7 +130,7 @@ impl BlobTable {
     }
 
     /// Deletes the blobs that still have `mark`. Returns how many.
-    pub(super) async fn sweep(&self, leadership: Reign, digests: &[Digest], mark: u64) -> Result<usize> {
+    pub(super) async fn sweep(&self, leadership: Leadership, digests: &[Digest], mark: u64) -> Result<usize> {
         let mut removed = 0;
         for batch in digests.chunks(DELETED_ROWS) {
             let began = Instant::now();

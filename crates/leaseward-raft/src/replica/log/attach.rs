@@ -83,7 +83,7 @@ pub(crate) async fn cluster_in(database: &Database, settings: &Settings) -> Resu
     let (mut tables, mut began) = (Tables::new(database.clone(), query_timeout(settings.timing)), Some(Instant::now()));
     loop {
         let why = match tables.head().await {
-            Ok(Some(head)) => return Ok(head.reign.cluster),
+            Ok(Some(head)) => return Ok(head.leadership.cluster),
             Ok(None) => "it holds no cluster".to_owned(),
             Err(DatabaseError::Unavailable(why)) => why,
             Err(error) => return Err(error.into()),
@@ -110,7 +110,7 @@ pub(crate) async fn attach(
         let membership = Membership { voters: vec![BTreeSet::from([own.node])], nodes };
         let image = Image { cluster: own.cluster, index: 1, state: State::empty(Generation(0)), membership };
         let is_ours = match tables.head().await? {
-            Some(head) => head.reign.cluster == own.cluster,
+            Some(head) => head.leadership.cluster == own.cluster,
             None => offline::store(&mut tables, image, None, data.path()).await?,
         };
         if !is_ours {
@@ -124,8 +124,9 @@ pub(crate) async fn attach(
     let mut temporary_tables = Tables::new(database.clone(), BULK_WITHIN);
     set_attempt_timeout(&mut temporary_tables, query_timeout(settings.timing));
     let head = temporary_tables.head().await.ok().flatten();
-    let is_later =
-        |head: &Head| ClusterId::of(own.cluster).meets(ClusterId::of(head.reign.cluster)) == ClusterRelation::Later;
+    let is_later = |head: &Head| {
+        ClusterId::of(own.cluster).meets(ClusterId::of(head.leadership.cluster)) == ClusterRelation::Later
+    };
     match head.filter(|head| is_later(head) && head.halted.is_none() && !head.is_copy && !head.lacks_rows) {
         Some(head) => adopt(data, &own, &settings.name, &mut tables, &head).await,
         None => Ok(own),

@@ -95,7 +95,8 @@ impl StoppedNode {
 
         let Image { cluster: old, index, state, membership } = self.load_all(&head).await?;
         // Nodes that read different logs must not get the same ID.
-        let salt = blake3::hash(&codec::encode(&(old, head.reign.term, head.reign.leader, index, state.now())));
+        let salt =
+            blake3::hash(&codec::encode(&(old, head.leadership.term, head.leadership.leader, index, state.now())));
         let salt = u128::from_le_bytes(*salt.as_bytes().first_chunk().expect("a hash has 32 bytes"));
         let cluster = ClusterId::of(old).restored(Generation(generation_of(old) + 1), salt).id();
 
@@ -144,10 +145,10 @@ impl StoppedNode {
             Some(target) => stored == target || generation_of(stored) > generation_of(target),
             None => sole_voter.is_none() && generation_of(stored) > own.generation,
         };
-        if let Some(head) = head.as_ref().filter(|head| is_successor(head.reign.cluster) && !is_converted(head)) {
+        if let Some(head) = head.as_ref().filter(|head| is_successor(head.leadership.cluster) && !is_converted(head)) {
             self.load_all(head).await?;
-            self.mark_converting(Backend::Postgres, head.reign.cluster)?;
-            self.enter(head.reign.cluster, own.node)?;
+            self.mark_converting(Backend::Postgres, head.leadership.cluster)?;
+            self.enter(head.leadership.cluster, own.node)?;
             return self.mark_converted(Backend::Postgres).map(|()| None);
         }
 
@@ -176,7 +177,7 @@ impl StoppedNode {
         let generation = Generation(unfinished.map_or(own.generation, generation_of) + 1);
         Ok(Some(Transition {
             cluster: ClusterId::of(own.cluster).restored(generation, random::unique()).id(),
-            replaces: head.as_ref().map(|head| head.reign.cluster),
+            replaces: head.as_ref().map(|head| head.leadership.cluster),
             state,
             is_from_database: false,
             recorded_wait: head.as_ref().map(|head| head.recovery_wait).unwrap_or_default(),
@@ -189,7 +190,7 @@ impl StoppedNode {
 
     /// Halts the tables of a generation before `own`.
     async fn retire(&mut self, head: &Head, own: u16) -> Result<(), StartError> {
-        let stored = generation_of(head.reign.cluster);
+        let stored = generation_of(head.leadership.cluster);
         if stored >= own {
             let reason = format!(
                 "the database holds generation {stored}, and this data directory only {own}: to replace the database's \

@@ -79,7 +79,7 @@ impl StoppedNode {
             None => (FIRST, self.sole_membership(&peers)?),
         };
 
-        let replaces = head.as_ref().map(|head| head.reign.cluster);
+        let replaces = head.as_ref().map(|head| head.leadership.cluster);
         let highest = own_cluster.into_iter().chain(replaces).map(generation_of).max().unwrap_or_default();
         let generation = choose_generation(highest, best.state.revision(), &peers, generation)?;
         // A dry run, so that a state that cannot be carried over fails before the wait.
@@ -108,7 +108,7 @@ impl StoppedNode {
     pub async fn finish_recovery(&mut self, next: &Transition) -> Result<(), StartError> {
         // A node may have returned during the wait.
         let peers = self.poll_until_halted(next.cluster, &[&next.membership]).await;
-        if self.head().await?.map(|head| head.reign.cluster) != next.replaces {
+        if self.head().await?.map(|head| head.leadership.cluster) != next.replaces {
             return Err(changed_meanwhile());
         }
         choose_generation(0, next.state.revision(), &peers, Some(ClusterId::of(next.cluster).generation()))?;

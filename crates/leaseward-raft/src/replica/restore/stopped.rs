@@ -119,7 +119,7 @@ impl StoppedNode {
             return Err(refused(Code::NewerFormat, reason));
         }
         let lineage = |cluster| ClusterId::of(cluster).lineage();
-        if self.data.identity().is_some_and(|identity| lineage(identity.cluster) != lineage(head.reign.cluster)) {
+        if self.data.identity().is_some_and(|identity| lineage(identity.cluster) != lineage(head.leadership.cluster)) {
             let reason =
                 format!("the tables in {} belong to another cluster: check the URL and the schema", self.database);
             return Err(refused(Code::WrongCluster, reason));
@@ -129,9 +129,11 @@ impl StoppedNode {
 
     /// Halts the tables, unless they are halted already. Returns the row, which no leader can change from then on.
     pub(super) async fn halt(&mut self, observed: &Head, reason: &str) -> Result<Head, StartError> {
-        self.tables.halt(observed.reign.cluster, reason).await?;
-        let head =
-            self.head().await?.filter(|head| head.reign.cluster == observed.reign.cluster && head.halted.is_some());
+        self.tables.halt(observed.leadership.cluster, reason).await?;
+        let head = self
+            .head()
+            .await?
+            .filter(|head| head.leadership.cluster == observed.leadership.cluster && head.halted.is_some());
         head.ok_or_else(changed_meanwhile)
     }
 
@@ -146,7 +148,7 @@ impl StoppedNode {
 
     /// Checks the tables as this node would at its start. `applied` is the last entry of its stored state.
     pub(super) async fn verdict(&mut self, head: &Head, applied: Option<LogPosition>) -> Result<Verdict, StartError> {
-        let stored_cluster = head.reign.cluster;
+        let stored_cluster = head.leadership.cluster;
         let (cluster, last_committed) =
             match self.data.identity().filter(|identity| identity.generation >= generation_of(stored_cluster)) {
                 Some(identity) => {
