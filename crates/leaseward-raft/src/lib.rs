@@ -34,7 +34,7 @@ pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
 pub use replica::forward::LeaderHandle;
 pub use replica::health::marker::{former_peers, save_former_peers, successor_in};
 pub use replica::leasing::LeasingStatus;
-pub use replica::membership::founding::{Listed, check_no_cluster, probe_listed};
+pub use replica::membership::founding::{ListedPeers, check_no_cluster, probe_listed};
 pub use replica::membership::readiness::NotReadyReason;
 pub use replica::membership::sites::Site;
 pub use replica::restore::peers::Peers;

@@ -34,7 +34,7 @@ use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo, SnapshotFile};
 
 /// A node's stores, as loaded from its disk.
-pub(crate) struct Opened {
+pub(crate) struct OpenedStores {
     pub(crate) log: LogStore,
     pub(crate) machine: StateMachine,
     /// The newest known membership, committed or not.
@@ -54,7 +54,7 @@ pub(crate) async fn stores(
     snapshots: &Snapshots,
     last_ack: LastLeaderAck,
     runs_raft: bool,
-) -> Result<(Opened, watch::Receiver<Published>, Option<JoinHandle<()>>), StartError> {
+) -> Result<(OpenedStores, watch::Receiver<Published>, Option<JoinHandle<()>>), StartError> {
     let (wal_dir, state_dir) = (data.join("wal"), data.join("state"));
     // Other users could otherwise hold sled's lock, and read tokens' hashes and servers' environments.
     let private_dirs = ["wal", "state", "snapshots"].map(|part| data.join(part));
@@ -117,7 +117,7 @@ pub(crate) async fn stores(
         if !is_kept {
             machine.keep_whole();
         }
-        let opened = Opened { log, machine, membership, membership_as_of, cache };
+        let opened = OpenedStores { log, machine, membership, membership_as_of, cache };
         Ok((opened, in_log, (installed, is_kept), published, store_thread))
     };
 
@@ -150,7 +150,7 @@ fn check_feature_level(state: &State, supported: u32) -> Result<(), StartError> 
 /// Applies the committed entries before the node serves. A snapshot can be old, and would authenticate callers by tokens
 /// that were revoked since.
 #[expect(clippy::result_large_err, reason = "openraft's error type")]
-async fn replay(Opened { log, machine, .. }: &mut Opened) -> Result<(), StorageError<NodeId>> {
+async fn replay(OpenedStores { log, machine, .. }: &mut OpenedStores) -> Result<(), StorageError<NodeId>> {
     loop {
         let first = machine.applied_state().await?.0.map_or(0, |applied| applied.index + 1);
         let entries = log.committed_from(first).await?;

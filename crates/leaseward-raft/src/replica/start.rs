@@ -28,7 +28,7 @@ use crate::replica::local::LocalNode;
 use crate::replica::log::attach;
 use crate::replica::membership::{Members, addresses, autopilot, formation, join, removal};
 use crate::replica::open::{
-    Opened, {self},
+    OpenedStores, {self},
 };
 use crate::replica::restore::check_finished;
 use crate::replica::rpc::{PeerServer, Server};
@@ -262,7 +262,7 @@ async fn claim(
 /// Starts the consensus core and the loops that need it, then does the housekeeping.
 async fn start_core(
     parts: Arc<Parts>,
-    opened: Opened,
+    opened: OpenedStores,
     snapshots: Snapshots,
     clock: Arc<dyn GrantClock>,
     bootstrap: bool,

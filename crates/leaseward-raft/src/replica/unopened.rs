@@ -12,7 +12,7 @@ use crate::net::transport::Listener;
 use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};
 use crate::tls::Tls;
 
-struct Unopened {
+struct UnopenedNode {
     code: Code,
     why: String,
     tls: Tls,
@@ -20,10 +20,10 @@ struct Unopened {
 
 /// Refuses callers until the future is dropped. `code` is [`Code::NodeOpening`] or [`Code::NodeFailed`].
 pub async fn refuse_peers(listener: Listener, tls: Tls, code: Code, why: String) {
-    listener::run(listener, Arc::new(Unopened { code, why, tls })).await;
+    listener::run(listener, Arc::new(UnopenedNode { code, why, tls })).await;
 }
 
-impl Serve for Unopened {
+impl Serve for UnopenedNode {
     fn welcome(&self, hello: &Hello) -> Welcome {
         // Clients of every release retry after this code.
         let code = if hello.node.is_some() { self.code } else { Code::Unavailable };

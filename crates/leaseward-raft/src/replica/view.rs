@@ -22,7 +22,7 @@ use crate::limits::APPEND_ENTRIES_MAX;
 use crate::net::wire::MemberChange;
 use crate::replica::local::LocalNode;
 use crate::replica::log::Log;
-use crate::replica::open::Opened;
+use crate::replica::open::OpenedStores;
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo};
 
@@ -63,7 +63,7 @@ pub(crate) struct NodeView {
 impl NodeView {
     pub(super) fn new(
         node: Arc<LocalNode>,
-        opened: &Opened,
+        opened: &OpenedStores,
         published: watch::Receiver<Published>,
         peer_acks: Arc<PeerTracker>,
     ) -> Self {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_raft::{BoxedFuture, Listed, probe_listed};
+use leaseward_raft::{BoxedFuture, ListedPeers, probe_listed};
 use leaseward_state::{Code, Generation};
 use tracing::warn;
 
@@ -71,7 +71,7 @@ impl Builder {
             let why = "this node keeps its log in PostgreSQL: recover it with `backup::OfflineLeasing`".to_owned();
             return Err(Error::Failed { code: Code::BackendMismatch.into(), why });
         }
-        if let Listed::Running(address) = probe_listed(&self.settings(String::new(), data, listen), &peers).await {
+        if let ListedPeers::Running(address) = probe_listed(&self.settings(String::new(), data, listen), &peers).await {
             let why = format!("the node at {address} is running, and nothing was changed: stop every instance first");
             return Err(Error::Failed { code: Code::AlreadyExists.into(), why });
         }

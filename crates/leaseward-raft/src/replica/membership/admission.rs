@@ -24,7 +24,7 @@ use crate::net::connection::{CallError, Connection};
 use crate::net::wire::{Hello, NodeStatus, RpcRequest, RpcResponse};
 use crate::replica::local::exchange;
 use crate::replica::membership::Members;
-use crate::replica::open::Opened;
+use crate::replica::open::OpenedStores;
 use crate::rules::{Rule, broken};
 use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::stored::Membership;
@@ -85,7 +85,7 @@ impl RollbackCheck {
 impl Members {
     /// Runs the startup check. Returns false if this node was quarantined or dropped. A node whose disk names no peers
     /// asks the addresses in `join` for them.
-    pub(crate) async fn check_rollback(weak: &Weak<Self>, opened: &Opened, join: &[String]) -> bool {
+    pub(crate) async fn check_rollback(weak: &Weak<Self>, opened: &OpenedStores, join: &[String]) -> bool {
         if let Some(this) = weak.upgrade()
             && let Some(why) = this.health.divergence()
         {

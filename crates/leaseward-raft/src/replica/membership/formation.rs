@@ -29,7 +29,7 @@ use crate::types::NodeId;
 const CAN_FOUND: NodeId = 1;
 
 /// A node that has no cluster yet. It serves no request.
-struct Unformed {
+struct UnformedNode {
     /// In place of a cluster ID: the hash of the join list.
     list: u128,
     can_found: bool,
@@ -89,11 +89,11 @@ pub(crate) async fn is_founder(
 
     tokio::select! {
         founds = decide => founds,
-        () = listener::run(listener, Arc::new(Unformed { list, can_found, instance, tls })) => false,
+        () = listener::run(listener, Arc::new(UnformedNode { list, can_found, instance, tls })) => false,
     }
 }
 
-impl Serve for Unformed {
+impl Serve for UnformedNode {
     fn welcome(&self, hello: &Hello) -> Welcome {
         if hello.cluster != Some(self.list) {
             let why = "this node waits to form a cluster with nodes that have the same list of peers".to_owned();

@@ -32,7 +32,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// What the other addresses in a node's list do.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Listed {
+pub enum ListedPeers {
     /// Their hosts report that no process listens.
     Closed,
     /// One cannot be reached, for this reason.
@@ -42,21 +42,21 @@ pub enum Listed {
 }
 
 /// Tries every address once, apart from the node's own.
-pub fn probe_listed<'a>(settings: &'a Settings, addresses: &'a [String]) -> BoxedFuture<'a, Listed> {
+pub fn probe_listed<'a>(settings: &'a Settings, addresses: &'a [String]) -> BoxedFuture<'a, ListedPeers> {
     let others = addresses.iter().filter(|address| **address != settings.advertise);
     let probes = join_all(others.map(|address| probe(address, settings.listen)));
-    Box::pin(async { probes.await.into_iter().max().unwrap_or(Listed::Closed) })
+    Box::pin(async { probes.await.into_iter().max().unwrap_or(ListedPeers::Closed) })
 }
 
-async fn probe(address: &str, own: SocketAddr) -> Listed {
+async fn probe(address: &str, own: SocketAddr) -> ListedPeers {
     let is_own = |to: SocketAddr| {
         to == own || own.ip().is_unspecified() && to.port() == own.port() && crate::net::is_here(&to.to_string())
     };
     match async { timeout(HELLO_TIMEOUT, TcpStream::connect(address)).await??.peer_addr() }.await {
-        Ok(to) if is_own(to) => Listed::Closed,
-        Ok(_) => Listed::Running(address.to_owned()),
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => Listed::Closed,
-        Err(error) => Listed::Unknown(format!("{address}: {error}")),
+        Ok(to) if is_own(to) => ListedPeers::Closed,
+        Ok(_) => ListedPeers::Running(address.to_owned()),
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => ListedPeers::Closed,
+        Err(error) => ListedPeers::Unknown(format!("{address}: {error}")),
     }
 }
 
@@ -92,12 +92,12 @@ async fn running_peer(settings: &Settings, peers: &[String]) -> Option<String> {
     let mut has_warned = false;
     loop {
         match probe_listed(settings, peers).await {
-            Listed::Closed => return None,
-            Listed::Running(address) => return Some(format!("its peer {address} is running")),
-            Listed::Unknown(why) if !std::mem::replace(&mut has_warned, true) => {
+            ListedPeers::Closed => return None,
+            ListedPeers::Running(address) => return Some(format!("its peer {address} is running")),
+            ListedPeers::Unknown(why) if !std::mem::replace(&mut has_warned, true) => {
                 warn!(why, "cannot create the cluster until the host of every listed node responds; retrying");
             }
-            Listed::Unknown(_) => {}
+            ListedPeers::Unknown(_) => {}
         }
         sleep(RETRY_AFTER).await;
     }

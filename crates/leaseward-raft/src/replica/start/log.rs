@@ -30,7 +30,7 @@ use crate::replica::health::Health;
 use crate::replica::housekeeping;
 use crate::replica::local::LocalNode;
 use crate::replica::log::{Log, RaftLog};
-use crate::replica::open::Opened;
+use crate::replica::open::OpenedStores;
 use crate::replica::view::NodeView;
 use crate::storage::snapshot::Snapshots;
 use crate::types::Raft;
@@ -50,7 +50,7 @@ impl LogStarter<'_> {
     /// so a new leader gives every session a full TTL (rule R4).
     pub(super) async fn start(
         &self,
-        opened: Opened,
+        opened: OpenedStores,
         leadership: watch::Sender<Option<Term>>,
     ) -> Result<(Log, Confirmer), String> {
         let Some(database) = self.node.database().cloned() else {
@@ -79,10 +79,10 @@ impl LogStarter<'_> {
 
     async fn start_raft(
         &self,
-        opened: Opened,
+        opened: OpenedStores,
         leadership: watch::Sender<Option<Term>>,
     ) -> Result<(Log, Confirmer), String> {
-        let Opened { log, machine, membership, .. } = opened;
+        let OpenedStores { log, machine, membership, .. } = opened;
         if election::has_other_voters(self.node.id(), &membership) && log.resign(self.node.id()) {
             self.view.leader_contact().lost_leader();
         }
