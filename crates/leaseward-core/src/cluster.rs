@@ -121,7 +121,7 @@ impl Cluster {
     /// safe.
     ///
     /// # Errors
-    /// [`Error::Name`] for an invalid name, `LW0107` if no node supports feature level 19, or as [`Cluster::nodes`].
+    /// [`Error::Name`] for an invalid name, or as [`Cluster::nodes`].
     pub async fn holder(&self, lease: &str) -> Result<Option<Holder>> {
         Holder::read(&self.client, LeaseName::new(lease)?).await
     }
@@ -167,7 +167,7 @@ impl Cluster {
         crate::timer::names(&self.client).await
     }
 
-    /// Returns the key-value store, which etcd clients share. It needs feature level 25.
+    /// Returns the key-value store, which etcd clients share.
     #[must_use]
     pub fn kv(&self) -> Kv {
         self.kv.get_or_init(|| Kv::new(&self.client)).clone()
@@ -182,7 +182,7 @@ impl Cluster {
     /// # Errors
     /// As [`Client::write`]. A remote handle needs the role `operator`.
     pub async fn resume_leases(&self) -> Result<()> {
-        crate::client::negotiate::write_if_supported(&self.client, LeaseCommand::EndRestoreWait.into()).await.map(drop)
+        self.client.write(LeaseCommand::EndRestoreWait.into()).await.map(drop)
     }
 
     /// Returns the underlying client of the peer protocol.

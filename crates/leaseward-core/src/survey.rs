@@ -11,7 +11,6 @@ use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{NodeStatus, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::{NodeId, NodeInfo, Replica, VotingEligibility, network_allowance};
-use leaseward_state::feature::{ENDURANCE, NODE_STATS, NODES_SAY_FULL};
 use leaseward_state::machine::{NodeHealth, NodeHealthPoll};
 use leaseward_state::poll::Respond;
 use leaseward_state::rules::SafetyRule;
@@ -233,17 +232,15 @@ async fn query_node(replica: &Replica, node: NodeId) -> NodeResponse {
         }
         _ => return NodeResponse::default(),
     };
-    let (level, mut response) = (status.feature_level, response_from_status(replica, status, began.elapsed()));
+    let mut response = response_from_status(replica, status, began.elapsed());
 
-    let request_if = async |is_supported: bool, request| {
-        if is_supported { send_request(replica, node, request).await.ok() } else { None }
-    };
+    let ask = async |request| send_request(replica, node, request).await.ok();
     let sent = wall_millis();
     let ((stats, received), full, health, database) = tokio::join!(
-        async { (request_if(level >= NODE_STATS, RpcRequest::Stats).await, wall_millis()) },
-        request_if(level >= NODES_SAY_FULL, RpcRequest::Full),
-        request_if(level >= ENDURANCE, RpcRequest::Poll(NodeHealthPoll.into())),
-        request_if(replica.leasing().database.is_some(), RpcRequest::DatabaseHealth),
+        async { (ask(RpcRequest::Stats).await, wall_millis()) },
+        ask(RpcRequest::Full),
+        ask(RpcRequest::Poll(NodeHealthPoll.into())),
+        async { if replica.leasing().database.is_some() { ask(RpcRequest::DatabaseHealth).await } else { None } },
     );
 
     if let Some(RpcResponse::Stats { wall_ms, fsync_p99_us }) = stats {

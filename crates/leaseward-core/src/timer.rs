@@ -47,7 +47,7 @@ pub(crate) use self::handlers::Workers;
 use crate::BoxError;
 use crate::client::Client;
 use crate::client::acquire::millis;
-use crate::client::negotiate::{Negotiator, unexpected};
+use crate::client::negotiate::unexpected;
 #[allow(unused_imports, reason = "for doc links, which `leaseward` inlines from a build without `cfg(doc)`")]
 use crate::error::Error;
 use crate::error::Result;
@@ -221,7 +221,7 @@ impl TimerRequest {
     /// [`Outcome::Interrupted`].
     ///
     /// # Errors
-    /// See [`TimerRequest`]. `LW0107` below feature level 26.
+    /// See [`TimerRequest`].
     pub async fn stop_run(&self) -> Result<bool> {
         Ok(self.write(|timer| StopRun { timer, run: None }).await? != Reply::Done)
     }
@@ -266,7 +266,7 @@ impl TimerRequest {
         Ok(self.read().await?.1)
     }
 
-    /// Validates a schedule, and rewrites it for a leader of any release.
+    /// Validates a schedule, and rewrites it to the form that programs store.
     async fn prepare(&self, schedule: &mut Schedule) -> Result<()> {
         Calendar::new(schedule)?;
         if let Err(refusal) = dialect::check_zone(schedule, None) {
@@ -293,10 +293,6 @@ impl TimerRequest {
 
     async fn write<C: Into<Command>>(&self, command: impl FnOnce(TimerName) -> C) -> Result<Reply> {
         let command: Command = command(self.name.parse()?).into();
-        // Selects a node that can read the command.
-        Negotiator::requiring_level(command.feature_level())
-            .request(&self.client, &RpcRequest::Ping, WRITE_WITHIN)
-            .await?;
         self.client.write(command).await
     }
 }
@@ -309,7 +305,7 @@ pub(crate) async fn names(client: &Client) -> Result<Vec<TimerName>> {
 }
 
 async fn query(client: &Client, query: TimerQuery) -> Result<TimerResponse> {
-    match Negotiator::default().request(client, &RpcRequest::Timers(query), WRITE_WITHIN).await? {
+    match client.request_any(&RpcRequest::Timers(query), WRITE_WITHIN).await? {
         RpcResponse::Timers(response) => Ok(response),
         other => Err(unexpected(&other)),
     }

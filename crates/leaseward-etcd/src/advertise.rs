@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use leaseward_raft::Replica;
 use leaseward_raft::net::transport::Transport;
+use leaseward_state::Command;
 use leaseward_state::kv::{KvCommand, number_of};
 use leaseward_state::propose::Propose;
-use leaseward_state::{Command, feature};
 use tokio::time::sleep;
 
 /// How often a node retries, and checks whether its cluster has moved to TLS.
@@ -78,8 +78,6 @@ async fn record(replica: &Replica, url: Option<String>) -> bool {
     if now.state.kv().client_url(node) == url.as_deref() {
         return true;
     }
-    // A new cluster gets its level with its first command.
-    let is_supported = now.state.feature_level() >= feature::KEYS || now.state.revision().0 == 0;
     let command = Command::from(KvCommand::SetClientUrl { node, url });
-    is_supported && replica.propose(command.into()).await.is_ok_and(|done| number_of(&done.reply).is_ok())
+    replica.propose(command.into()).await.is_ok_and(|done| number_of(&done.reply).is_ok())
 }

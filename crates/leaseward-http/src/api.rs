@@ -9,7 +9,7 @@ use leaseward_failover::predict::predict;
 use leaseward_raft::Replica;
 use leaseward_state::audit::Principal;
 use leaseward_state::command::Condition;
-use leaseward_state::feature::{FEATURE_LEVEL, SAFEGUARDS};
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::propose::Propose;
 use leaseward_state::record::StoredReply;
 use leaseward_state::{Code, Command, Entry, Refusal, Reply, Request, Revision, SessionId, State, Term};
@@ -175,16 +175,9 @@ impl Api {
             return Err(self.dry_run(command, wrapped).await);
         }
 
-        // A node that lags across an upgrade would send the command without its token, and so without the check that
-        // the token is still valid when the command is applied.
-        if write.caller.is_some() && self.local_state().feature_level() < SAFEGUARDS {
-            self.read_linearizable().await?;
-        }
-
         let (opens_session, is_note) = (command.opens_session(), matches!(command, Command::Note(_)));
         let command = self.replica.authorized(command, write.credential(), || self.principal(write));
-        let request =
-            Request { key: write.key(step, self.local_state().feature_level()), named: write.is_named(), command };
+        let request = Request { key: write.key(step), named: write.is_named(), command };
         let committed =
             self.replica.propose(request).await.map_err(|error| Fault::from(problem::of_not_committed(&error)))?;
         if opens_session {
@@ -212,7 +205,7 @@ impl Api {
 
     /// Returns the stored reply to a step of this request, if it has an idempotency key and the reply is still kept.
     pub(crate) fn stored_reply<'a>(&self, write: &Write, step: u64, state: &'a State) -> Option<&'a StoredReply> {
-        state.answer(write.key(step, state.feature_level())?)
+        state.answer(write.key(step)?)
     }
 
     /// Returns the predicted effect of a command, or why it would be refused.

@@ -2,7 +2,6 @@
 //!
 //! Invariant: an unknown parameter or value is rejected, never ignored.
 
-use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -28,13 +27,6 @@ use crate::{problem, suggest};
 
 const FENCE: &str = "leaseward-fence";
 const IDEMPOTENCY: &str = "idempotency-key";
-
-/// At this feature level, another node may identify a request by its idempotency key, method and path alone, and a
-/// retry there must match. At higher levels, and before a new cluster has a level, the body and the caller count too.
-const BODIES_NOT_COUNTED: u32 = 1;
-
-/// At these feature levels, the query is not part of a request's identity.
-const OLD_KEYS: RangeInclusive<u32> = 1..=4;
 
 /// The hash of the request body, set once the body has been read.
 #[derive(Debug, Clone, Default)]
@@ -425,20 +417,15 @@ impl Write {
         }
     }
 
-    /// Returns the idempotency key for one command of this request, at this feature level. Requests that share an
+    /// Returns the idempotency key for one command of this request. Requests that share an
     /// `Idempotency-Key`, but differ in their content or their caller, do not get each other's replies.
-    pub(crate) fn key(&self, step: u64, level: u32) -> Option<RequestKey> {
+    pub(crate) fn key(&self, step: u64) -> Option<RequestKey> {
         let client_id = self.client?;
-        let client = if level == BODIES_NOT_COUNTED {
-            client_id
-        } else {
-            let body_hash = self.body_hash.0.get().map(blake3::Hash::to_hex);
-            let caller = self.caller.as_ref().map(Caller::name);
-            // A request without a query has the same key at these levels too, so a retry matches across an upgrade.
-            let is_plain = self.query.is_empty() || OLD_KEYS.contains(&level);
-            let client_id = if is_plain { client_id } else { client(&[&client_id.to_string(), &self.query]) };
-            client(&[&client_id.to_string(), body_hash.as_deref().unwrap_or_default(), caller.unwrap_or_default()])
-        };
+        let body_hash = self.body_hash.0.get().map(blake3::Hash::to_hex);
+        let caller = self.caller.as_ref().map(Caller::name);
+        let client_id = if self.query.is_empty() { client_id } else { client(&[&client_id.to_string(), &self.query]) };
+        let client =
+            client(&[&client_id.to_string(), body_hash.as_deref().unwrap_or_default(), caller.unwrap_or_default()]);
         Some(RequestKey { client, sequence: step })
     }
 

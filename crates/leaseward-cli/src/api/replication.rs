@@ -44,7 +44,7 @@ impl Api {
         sleep_until(deadline).await;
     }
 
-    /// Returns `None` if the node does not respond, or runs an earlier release.
+    /// Returns `None` if the node does not respond.
     async fn sent_bytes(&self, address: &str) -> Option<u64> {
         let (http, host) = self.link_to(address);
         let response = self.send_to(address, http.request(Method::GET, host, "/v1/blobs/replication")).await.ok()?;

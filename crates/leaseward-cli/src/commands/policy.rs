@@ -7,7 +7,6 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::args::{MaintenanceCommand, PolicyCommand};
-use crate::desired::live::if_supported;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::Session;
@@ -22,16 +21,14 @@ pub(crate) async fn run(session: &Session, command: PolicyCommand) -> Result<(),
     }
 }
 
-/// Returns all keys of the policy. A node of an earlier release lacks some of the routes.
+/// Returns all keys of the policy.
 async fn get(session: &Session) -> Result<Value, Diagnostic> {
     let mut policy: Value = session.api.get("/v1/policy").await?;
-    if let Some(LeasePolicy { max_ttl, .. }) = if_supported(session.api.get(LEASE_POLICY).await)? {
-        policy["max_ttl"] = json!(max_ttl);
-    }
-    if let Some(keys) = if_supported::<KeyPolicy>(session.api.get(KEY_POLICY).await)? {
-        policy["key_history_revisions"] = json!(keys.effective_revisions);
-        policy["key_history_bytes"] = json!(keys.effective_bytes);
-    }
+    let LeasePolicy { max_ttl, .. } = session.api.get(LEASE_POLICY).await?;
+    let keys: KeyPolicy = session.api.get(KEY_POLICY).await?;
+    policy["max_ttl"] = json!(max_ttl);
+    policy["key_history_revisions"] = json!(keys.effective_revisions);
+    policy["key_history_bytes"] = json!(keys.effective_bytes);
     Ok(policy)
 }
 

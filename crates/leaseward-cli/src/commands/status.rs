@@ -84,10 +84,6 @@ fn print_report(session: &Session, report: &StatusReport) -> Result<(), Diagnost
 }
 
 fn problems(report: &StatusReport) {
-    // An older node sends only the texts.
-    for warning in report.status.warnings.iter().filter(|_| report.problems.is_empty()) {
-        line(&format!("⚠ {warning}"));
-    }
     for ClusterProblem { severity, since, text, next, .. } in &report.problems {
         line(&format!("{} {text}", if severity == "critical" { "✖" } else { "⚠" }));
         if severity != "info" {

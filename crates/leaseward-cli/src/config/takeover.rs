@@ -89,14 +89,8 @@ impl Member<'_> {
             "add {set} = {:?} to machine.targets on {machine}, and restart its agent",
             dir.display().to_string()
         );
-        let response = session.api.get(Route::set(set)?.then("members").then(machine).then("directory")).await;
-        let member_dir: MemberDirectory = match response {
-            Err(error) if error.code == Code::NoSuchRoute || error.code == Code::FeatureLevelTooLow => {
-                note!("warning: an unfinished upgrade hides where {machine} keeps {set}; if it is elsewhere, {fix}");
-                return Ok(());
-            }
-            response => response?,
-        };
+        let member_dir: MemberDirectory =
+            session.api.get(Route::set(set)?.then("members").then(machine).then("directory")).await?;
         let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
         if identity(Path::new(&member_dir.path)) == identity(dir) {
             return Ok(());

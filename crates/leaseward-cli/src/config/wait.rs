@@ -175,8 +175,8 @@ fn rollout_state(members: &MemberSyncList, set: &ConfigSet, version: u64) -> Rol
     if refused.is_empty() { RolloutState::Live { members: live, others } } else { RolloutState::Refused(refused) }
 }
 
-/// Returns whether a member has this version or a later one. Below feature level 15, a recreated set may restart its
-/// numbering, so a member's version of the deleted set may exceed the newest.
+/// Returns whether a member has this version or a later one. A recreated set whose name was forgotten restarts
+/// its numbering, so a member's version of the deleted set may exceed the newest.
 fn has(member: &MemberSync, version: u64, newest: u64) -> bool {
     // If the reload of a first version failed, its files stay on disk although no program loaded them.
     let is_refused = member.phase == SyncPhase::Rejected && member.version == Some(member.applied);

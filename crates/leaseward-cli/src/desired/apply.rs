@@ -193,12 +193,7 @@ fn request(changes: &[&Difference], revision: Wide, force: bool) -> ApplySpecs {
 
 /// Returns the plan, or one error that lists every refusal.
 async fn plan(session: &Session, request: &ApplySpecs, changes: &[&Difference]) -> Result<ApplyPlan, Diagnostic> {
-    let plan: ApplyPlan = match session.api.call(Method::POST, "/v1/apply/plan", Some(request)).await {
-        Err(error) if error.code == Code::NoSuchRoute => {
-            return Err(error.replace_hints("upgrade the voters, or apply each file with the command of its kind"));
-        }
-        response => response?,
-    };
+    let plan: ApplyPlan = session.api.call(Method::POST, "/v1/apply/plan", Some(request)).await?;
     let Some(first) = plan.errors.first() else { return Ok(plan) };
     let describe = |Problem { part, code, detail, .. }: &Problem| match part.and_then(|part| changes.get(part as usize))
     {

@@ -84,9 +84,7 @@ impl Live {
             live.add(timer.name, LiveObject { is_off: timer.paused, ..object });
         }
 
-        for receiver in
-            if_supported(api.list::<ReceiverList>("/v1/receivers").await)?.into_iter().flat_map(|list| list.items)
-        {
+        for receiver in api.list::<ReceiverList>("/v1/receivers").await?.items {
             match receiver.spec {
                 Some(spec) => live.add(receiver.name, LiveObject::new(Spec::Receiver(spec), receiver.version)),
                 None => live.hidden_receivers.push(receiver.name),
@@ -102,9 +100,9 @@ impl Live {
 
 pub(super) async fn policy(session: &Session) -> Result<LiveObject, Diagnostic> {
     let policy: Policy = session.api.get("/v1/policy").await?;
-    let leases: Option<LeasePolicy> = if_supported(session.api.get("/v1/policy/leases").await)?;
-    let keys = if_supported(session.api.get("/v1/policy/keys").await)?.unwrap_or_default();
-    let file = PolicyFile::new(&policy, leases.map(|leases| leases.max_ttl)).with_keys(&keys);
+    let leases: LeasePolicy = session.api.get("/v1/policy/leases").await?;
+    let keys = session.api.get("/v1/policy/keys").await?;
+    let file = PolicyFile::new(&policy, Some(leases.max_ttl)).with_keys(&keys);
     Ok(LiveObject::new(Spec::Policy(file), policy.version))
 }
 
@@ -115,12 +113,4 @@ pub(super) async fn check_unrestricted(session: &Session) -> Result<(), Diagnost
     }
     Err(Diagnostic::new(Code::PermissionDenied, "cannot read complete specs: the cluster hides `env` from this token")
         .hint("use a token with the role operator or admin"))
-}
-
-/// Returns `None` if the node runs a release without the route.
-pub(crate) fn if_supported<T>(response: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
-    match response {
-        Err(error) if error.code == Code::NoSuchRoute => Ok(None),
-        other => other.map(Some),
-    }
 }

@@ -31,7 +31,7 @@ use leaseward_sync::{
 
 use self::transfer::{Upload, blocking, download};
 use crate::client::Client;
-use crate::client::negotiate::{Negotiator, unexpected};
+use crate::client::negotiate::unexpected;
 use crate::error::{Error, Result};
 use crate::limits::{EDIT_TRIES, PUBLISH_STEP_TIMEOUT, UPLOAD_TRIES, WRITE_WITHIN};
 
@@ -136,7 +136,7 @@ impl PublishRequest {
     /// # Errors
     /// - [`Error::Config`] for an invalid path, mode, key or template.
     /// - [`Error::Refused`] if [`PublishRequest::if_version`] does not match, or a quota is exceeded.
-    /// - `LW0403` without the role `publisher:SET`, and `LW0107` if no node supports feature level 19.
+    /// - `LW0403` without the role `publisher:SET`.
     /// - Otherwise as [`Client::write`].
     pub async fn file(self, path: &str, content: impl Into<Vec<u8>>) -> Result<u64> {
         self.edit(path, Some(content.into())).await
@@ -312,7 +312,7 @@ impl PublishRequest {
     }
 
     async fn head(&self) -> Result<SetView> {
-        match Negotiator::default().request(&self.client, &RpcRequest::SetHead(self.set.clone()), WRITE_WITHIN).await {
+        match self.client.request_any(&RpcRequest::SetHead(self.set.clone()), WRITE_WITHIN).await {
             Ok(RpcResponse::Set(view)) => Ok(view),
             Ok(other) => Err(unexpected(&other)),
             Err(Error::Failed { code, why }) => {

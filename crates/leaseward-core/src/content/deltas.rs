@@ -81,12 +81,12 @@ impl Deltas {
             return computed;
         }
 
-        let (deltas, store, form) = (Arc::clone(self), Arc::clone(store), Form::beside_log_at(state.feature_level()));
+        let (deltas, store) = (Arc::clone(self), Arc::clone(store));
         // The task continues if the request is cancelled, so the next request finds the result.
         let computed = spawn_blocking(move || {
             let _permit = permit;
             // A failure is not cached, because the blobs may still be in transit.
-            let computed = compute(&store, form, base, next).map(|computed| computed.map(SharedBytes::from));
+            let computed = compute(&store, base, next).map(|computed| computed.map(SharedBytes::from));
             computed.inspect(|computed| deltas.insert((base, next), computed.clone()))
         });
         computed.await.ok()?.inspect_err(|error| debug!(%set, %error, "failed to compute a delta for a member")).ok()?
@@ -113,8 +113,8 @@ pub(crate) fn committed(state: &State, set: &SetName, base: Digest, next: Digest
     inline.find(|bytes| Delta::open(bytes.as_slice()).is_ok_and(|delta| delta.base() == base)).cloned()
 }
 
-fn compute(store: &BlobStore, form: Form, base: Digest, next: Digest) -> leaseward_sync::Result<Option<Vec<u8>>> {
+fn compute(store: &BlobStore, base: Digest, next: Digest) -> leaseward_sync::Result<Option<Vec<u8>>> {
     let base = EncodedManifest::read_named(store.get(base)?, base, None)?;
     let next = EncodedManifest::read_named(store.get(next)?, next, Some(&base))?;
-    delta::encode(form, &base, &next, &|chunk| store.get(chunk.digest), DELTA_SENT_BYTES_MAX)
+    delta::encode(Form::SomeParts, &base, &next, &|chunk| store.get(chunk.digest), DELTA_SENT_BYTES_MAX)
 }

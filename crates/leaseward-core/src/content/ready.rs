@@ -12,7 +12,6 @@ use leaseward_os::spawn_blocking;
 use leaseward_raft::network_allowance;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Chunk, Digest};
-use leaseward_state::feature::DELTAS_BETWEEN_VOTERS;
 use leaseward_state::limits::DELTA_BYTES_MAX;
 use leaseward_sync::format::delta::{
     Form, {self},
@@ -140,10 +139,9 @@ impl QuorumContent {
         let plain_bytes = removed_bytes + fresh_bytes;
         // Megabytes of edits justify a delta, however much new content comes with them.
         let has_edits = delta::is_edit(removed_bytes, fresh_bytes.min(4 * DELTA_SENT_BYTES_MAX as u64));
-        let level = self.replica.published().borrow().state.feature_level();
-        let (form, bytes_max) = match has_edits && level >= DELTAS_BETWEEN_VOTERS {
-            true => (Form::beside_log_at(level), DELTA_SENT_BYTES_MAX),
-            false => (Form::at(level), DELTA_BYTES_MAX),
+        let (form, bytes_max) = match has_edits {
+            true => (Form::SomeParts, DELTA_SENT_BYTES_MAX),
+            false => (Form::Parts, DELTA_BYTES_MAX),
         };
 
         if has_large_additions(&old, next, &fresh) {

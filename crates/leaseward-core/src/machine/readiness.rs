@@ -51,7 +51,7 @@ const IN_FLIGHT_FOR: Duration = Duration::from_millis(100);
 /// After a new machine learns its config sets, those that need a drain request it within this time.
 const SETS_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause after a failed poll for the drain status. Nodes of an earlier release do not support that request.
+/// The pause after a failed poll for the drain status.
 const POLL_RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// A machine's readiness for traffic. Share it with the agent through [`crate::AgentConfig::readiness`], and answer

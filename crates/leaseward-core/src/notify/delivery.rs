@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use leaseward_os::Backoff;
 use leaseward_state::Revision;
-use leaseward_state::feature::PROBLEMS;
 use leaseward_state::notify::{Delivery, Format, NotifyCommand, ReceiverName, announced_problems, delivery_after};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info, warn};
@@ -87,8 +86,7 @@ impl DeliveryWorker {
     async fn overtake(&mut self, head: u64, outcome: &mut Result<(), Undelivered>) -> bool {
         let later = {
             let state = self.leader.state();
-            let after =
-                |number| delivery_after(&state, &self.name, number).filter(|_| state.feature_level() >= PROBLEMS);
+            let after = |number| delivery_after(&state, &self.name, number);
             after(self.overtaker.0.max(head)).or_else(|| after(head))
         };
         let Some(later) = later else { return false };

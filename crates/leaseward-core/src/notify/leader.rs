@@ -13,7 +13,6 @@ use leaseward_raft::Replica;
 use leaseward_raft::runtime::background::may_block;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::tls::Tls;
-use leaseward_state::feature::PROBLEMS;
 use leaseward_state::notify::{Delivery, EventKind, Notification, NotifyCommand, ReceiverName, TestResult};
 use leaseward_state::{Revision, SetName, Term, UnixMillis};
 use tokio::sync::watch;
@@ -101,10 +100,8 @@ async fn send_samples(leader: Leader, name: ReceiverName) -> Option<()> {
 async fn track_problems(leader: Leader, lost_versions: LostVersions) -> Option<()> {
     let (replica, mut tracker, mut pause) = (&leader.replica, Tracker::default(), PROBLEM_ROUND);
     loop {
-        // Below `PROBLEMS`, only receivers need the records, and a new cluster has no level before its first write.
-        leader
-            .until(|state| (state.feature_level() >= PROBLEMS || state.receivers().next().is_some()).then_some(()))
-            .await?;
+        // A new cluster stays without an entry until its first write.
+        leader.until(|state| (state.revision().0 > 0).then_some(())).await?;
         sleep(pause).await;
         let survey = Survey::take(replica).await;
         // A leader that is cut off would find every other node lost.

@@ -13,7 +13,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_state::feature::PROBLEMS;
 use leaseward_state::notify::{
     EventKind, Notification, Observation, Ongoing, Problem, Urgency, announced_problems, recorded_problems,
 };
@@ -61,13 +60,9 @@ struct Watched {
 impl Tracker {
     /// Returns what the state does not know yet.
     pub(super) fn advance(&mut self, round: &Round<'_>) -> Vec<Observation> {
-        // Below the feature level `PROBLEMS`, the state itself follows machines, and knows only these problems.
-        let is_known = |kind| matches!(kind, EventKind::VoterLost | EventKind::CertificateExpiring);
-        let is_tracked = |kind| round.state.feature_level() >= PROBLEMS || is_known(kind);
-        let records = recorded_problems(round.state).filter(|record| is_tracked(record.notification.kind));
-        let records: BTreeMap<_, _> = records.map(|record| (record.notification.problem_id(), record)).collect();
-        let found = round.found.iter().filter(|problem| is_tracked(EventKind::announcing(&problem.kind)));
-        let found: Vec<_> = found.map(|problem| (problem.id(), problem)).collect();
+        let records: BTreeMap<_, _> =
+            recorded_problems(round.state).map(|record| (record.notification.problem_id(), record)).collect();
+        let found: Vec<_> = round.found.iter().map(|problem| (problem.id(), problem)).collect();
 
         // An outage explains the other problems of its object, and lasts while any critical problem of it does.
         let down: BTreeSet<_> =
@@ -143,8 +138,7 @@ impl Watched {
         let since = *self.since.get_or_insert(problem.since.unwrap_or(round.now));
         (self.lasted, self.absent) = (self.lasted + round.length, Duration::ZERO);
         let has_lasted = self.lasted >= Duration::from_millis(problem.announced_after_ms);
-        let has_all_problems = round.state.feature_level() >= PROBLEMS;
-        let notification = || if has_all_problems { problem.notification(since) } else { problem.plain_notification() };
+        let notification = || problem.notification(since);
 
         // Failures during an outage are not announced after it. A later failure changes the problem's text.
         if is_explained && problem.kind == SERVER_FLAPPING.name {

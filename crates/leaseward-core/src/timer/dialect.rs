@@ -1,4 +1,4 @@
-//! Handles schedules that other cron implementations, older releases or other machines would read differently.
+//! Handles schedules that other cron implementations or other machines would read differently.
 //!
 //! Invariant: nothing here changes when a stored timer is due.
 
@@ -28,7 +28,8 @@ pub(super) fn expand_steps(expression: &str) -> String {
     if expanded == fields { expression.to_owned() } else { expanded.join(" ") }
 }
 
-/// Rewrites a schedule so that a leader below feature level 26 can evaluate it.
+/// Rewrites a schedule to the form that the library of every release stores. Programs of different releases thus
+/// declare the same spec, and an upgrade changes no timer.
 pub fn make_portable(schedule: &mut Schedule) {
     if let Schedule::Cron { expression, .. } = schedule {
         *expression = expand_steps(expression);

@@ -8,7 +8,6 @@
 //! - A server gets an address only after its previous owner has stopped.
 
 use leaseward_state::command::Condition;
-use leaseward_state::feature::PROBLEMS;
 use leaseward_state::limits::ATOMIC_COMMANDS_MAX;
 use leaseward_state::server::{
     Placement, Server, ServerCommand, ServerExtension, ServerKind, ServerSpec, Wanted, is_pruned,
@@ -141,10 +140,7 @@ impl<'a> Round<'a> {
             Target::Server(name, None) if with_instances(&self.state, name).any(may_be_alive) => {
                 if with_instances(&self.state, name).any(|server| server.wanted == Wanted::Running) {
                     // The state records this stop, so that a later apply can tell it from an operator's.
-                    self.push(vec![match self.state.feature_level() >= PROBLEMS {
-                        true => ServerCommand::StopForRemoval(name.clone()).into(),
-                        false => Command::SetWanted { server: name.clone(), wanted: Wanted::Stopped },
-                    }])?;
+                    self.push(vec![ServerCommand::StopForRemoval(name.clone()).into()])?;
                     self.conditions.push(Condition::Server(name.clone(), change.version_in(&self.before)));
                 }
                 self.is_waiting = true;

@@ -7,7 +7,6 @@ use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use leaseward_state::Code;
 use leaseward_state::command::Condition;
-use leaseward_state::feature::AUDITED_KEYS;
 use leaseward_state::kv::{
     Compare, Delete, KeyRange, KvCommand, Op, Put, REQUEST_BYTES_MAX, Relation, Target, Txn, TxnOutcome,
 };
@@ -214,9 +213,7 @@ async fn commit(
     let mut write = write.clone();
     let command = match write.fence.take() {
         Some(Condition::Fence { lease, token }) => KvCommand::FencedTxn { lease, token, txn },
-        // Below this feature level, some nodes may not know the audited command.
-        _ if api.local_state().feature_level() >= AUDITED_KEYS => KvCommand::AuditedTxn(txn),
-        _ => KvCommand::Txn(txn),
+        _ => KvCommand::AuditedTxn(txn),
     };
     let (revision, reply) = api.commit_single(&write, command.into()).await?;
     let outcome = TxnOutcome::of(&reply)?;

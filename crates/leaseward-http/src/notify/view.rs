@@ -1,7 +1,6 @@
 //! Builds the views of receivers. Pure.
 
 use leaseward_state::State;
-use leaseward_state::feature::PROBLEMS;
 use leaseward_state::notify::{EventKind, ReceiverName};
 
 use super::model::Receiver;
@@ -12,8 +11,7 @@ pub(crate) fn receiver(state: &State, name: &ReceiverName, shows_spec: bool) -> 
     let status = state.receiver(name)?;
     let spec = state.receiver_spec(name)?;
     let all = EventKind::ALL.iter().chain(EventKind::PROBLEM_KINDS);
-    let has_all_problems = spec.has_defaults() && state.feature_level() >= PROBLEMS;
-    let is_sent = |kind: &&EventKind| spec.wants(**kind) || has_all_problems && **kind != EventKind::ServerMoved;
+    let is_sent = |kind: &&EventKind| spec.wants(**kind) || spec.has_defaults() && **kind != EventKind::ServerMoved;
     Some(Receiver {
         name: name.to_string(),
         version: status.version,

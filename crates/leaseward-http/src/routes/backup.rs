@@ -15,7 +15,6 @@ use leaseward_core::internal::problems::Survey;
 use leaseward_raft::network_allowance;
 use leaseward_state::Command;
 use leaseward_state::audit::Action;
-use leaseward_state::feature::PRINCIPALS;
 use leaseward_state::propose::Propose;
 use tokio::time::timeout;
 use tracing::warn;
@@ -97,9 +96,6 @@ async fn create(
 
 /// Records who downloads a backup, in the audit log or else in this node's log.
 async fn record_download(api: &Api, extensions: &Extensions) {
-    if api.local_state().feature_level() < PRINCIPALS {
-        return;
-    }
     let principal = Source::from_extensions(extensions).principal(extensions.get::<Caller>(), &api.shared.name);
     let audit_record = Command::Note(Action { action: "download_backup".to_owned(), object: "cluster".to_owned() });
     if !matches!(

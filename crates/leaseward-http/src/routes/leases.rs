@@ -170,40 +170,14 @@ async fn open_and_acquire(
     ttl_ms: u64,
     acquire: Acquire,
 ) -> Result<(SessionId, Revision, Reply), Fault> {
-    let command = Command::AcquireOpening { name: acquire.holder.clone(), ttl_ms, acquire: acquire.clone() };
-    match api.commit(write, 2, Vec::new(), command).await {
-        Ok((committed, Reply::Atomic(replies))) => match <[Reply; 2]>::try_from(replies) {
+    let command = Command::AcquireOpening { name: acquire.holder.clone(), ttl_ms, acquire };
+    match api.commit(write, 2, Vec::new(), command).await? {
+        (committed, Reply::Atomic(replies)) => match <[Reply; 2]>::try_from(replies) {
             Ok([Reply::Session(session), reply]) => Ok((session, committed, reply)),
             Ok([other, _]) => Err(unexpected(&other)),
             Err(replies) => Err(unexpected(&Reply::Atomic(replies))),
         },
-        Ok((_, other)) => Err(unexpected(&other)),
-        // Until every node can read the combined command, this takes two entries.
-        Err(Fault::Problem(problem)) if problem.code == Code::FeatureLevelTooLow => {
-            open_then_acquire(api, write, ttl_ms, acquire).await
-        }
-        Err(fault) => Err(fault),
-    }
-}
-
-async fn open_then_acquire(
-    api: &Api,
-    write: &Write,
-    ttl_ms: u64,
-    mut acquire: Acquire,
-) -> Result<(SessionId, Revision, Reply), Fault> {
-    let open = Command::OpenSession { name: acquire.holder.clone(), ttl_ms };
-    let session = match api.commit(write, 1, Vec::new(), open).await? {
-        (_, Reply::Session(session)) => session,
-        (_, other) => return Err(unexpected(&other)),
-    };
-    acquire.session = session;
-    match api.commit_single(write, Command::Acquire(acquire)).await {
-        Ok((committed, reply)) => Ok((session, committed, reply)),
-        Err(fault) => {
-            api.replica.propose(Command::EndSession { session }.into()).await.ok();
-            Err(fault)
-        }
+        (_, other) => Err(unexpected(&other)),
     }
 }
 

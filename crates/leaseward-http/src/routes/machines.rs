@@ -6,7 +6,6 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_failover::default_deadline;
 use leaseward_state::command::Condition;
-use leaseward_state::feature::QUERIES;
 use leaseward_state::label::LabelChange;
 use leaseward_state::machine::{Cordon, DrainCommand};
 use leaseward_state::{Code, Command, MachineName, Revision};
@@ -196,7 +195,7 @@ async fn drain(
     let state = api.read_linearizable().await?;
     let conditions = if_match(&write, &machine);
     let cordon = build_cordon(&api, model::Cordon { reason, lasting, quarantine }, true, false).await?;
-    let command = if deadline.is_none() && (write.dry_run || state.feature_level() < QUERIES) {
+    let command = if deadline.is_none() && write.dry_run {
         Command::Cordon { machine, cordon: Some(cordon) }
     } else {
         let within_ms = deadline.unwrap_or_else(|| default_deadline(&state, &machine).into()).millis();

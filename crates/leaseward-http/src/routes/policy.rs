@@ -6,7 +6,6 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::feature::CLOCK_STEPS;
 use leaseward_state::lease::LeaseCommand;
 use leaseward_state::policy::{
     Pause, SetKeyHistory, {self},
@@ -164,12 +163,9 @@ async fn maintain(api: &Api, write: &Write, maintenance: Option<Pause>) -> Resul
 /// Returns the end of a period that begins now. It reads the leader's wall clock, which will stamp the command.
 pub(crate) async fn from_now(api: &Api, lasting: Option<Duration>) -> Result<Option<UnixMillis>, Fault> {
     let Some(lasting) = lasting else { return Ok(None) };
-    let state = api.read_linearizable().await?;
-    let now = if state.feature_level() >= CLOCK_STEPS {
-        leader_clock(api).await.ok_or_else(|| problem::of_not_committed(&NotCommitted::NoLeader))?
-    } else {
-        wall_millis().max(state.now().0)
-    };
+    // The read waits for an election to end.
+    api.read_linearizable().await?;
+    let now = leader_clock(api).await.ok_or_else(|| problem::of_not_committed(&NotCommitted::NoLeader))?;
     Ok(Some(UnixMillis(now.saturating_add(lasting.millis()))))
 }
 

@@ -4,7 +4,6 @@
 
 use futures_util::future::join_all;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
-use leaseward_state::feature::{SHARED_HOSTS, UNITS};
 use leaseward_state::server::{Placement, ServerExtension, ServerSpec, escape_warning};
 use leaseward_state::unit::{UnitObstacle, UnitTimeouts, unit_of};
 use leaseward_state::{Code, MachineName, ServerName, State};
@@ -64,7 +63,7 @@ pub(crate) async fn survey(
     spec: &ServerSpec,
     extension: &ServerExtension,
 ) -> Survey {
-    let Some(unit) = extension.unit.clone().filter(|_| state.feature_level() >= UNITS) else {
+    let Some(unit) = extension.unit.clone() else {
         return Survey::default();
     };
     let (has_same_unit, stored) = (unit_of(state, name) == Some(&unit), state.server(name));
@@ -81,7 +80,7 @@ pub(crate) async fn survey(
         stored.session?;
         let found = api.replica.query_agent((*machine).clone(), AgentQueryKind::Unit(unit.clone())).await?;
         let setup = AgentQueryKind::UnitSetup { unit: unit.clone(), mounts: spec.mounts.clone() };
-        Some((found, query_if_supported(api, state, machine, setup).await))
+        Some((found, api.replica.query_agent(machine.clone(), setup).await))
     });
     let results = join_all(queries.collect::<Vec<_>>()).await;
 
@@ -102,22 +101,6 @@ pub(crate) async fn survey(
         survey.strays.clear();
     }
     survey
-}
-
-/// Sends a query of feature level 29. An older node or agent would close its connection, so their levels come first.
-pub(super) async fn query_if_supported(
-    api: &Api,
-    state: &State,
-    machine: &MachineName,
-    query: AgentQueryKind,
-) -> Option<AgentQueryResult> {
-    if state.feature_level() < SHARED_HOSTS {
-        return None;
-    }
-    let AgentQueryResult::Lines(_) = api.replica.query_agent(machine.clone(), AgentQueryKind::level()).await? else {
-        return None;
-    };
-    api.replica.query_agent(machine.clone(), query).await
 }
 
 fn list(machines: &[MachineName]) -> String {

@@ -4,9 +4,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use leaseward_core::internal::{check_zone, make_portable};
+use leaseward_core::internal::check_zone;
 use leaseward_core::timer::run_id;
-use leaseward_state::feature::TEMPLATE_INPUTS;
 use leaseward_state::timer::{Occurrence, StopRun, TimerCommand, TimerExtension, TimerSpec};
 use leaseward_state::{Code, Command, Reply, Revision, TimerName};
 use serde::Deserialize;
@@ -128,12 +127,8 @@ pub(crate) fn stored(
     file: &TimerFile,
 ) -> Result<(TimerSpec, TimerExtension), Fault> {
     let refused = |refusal| Fault::from(problem::of_refusal(&refusal, state));
-    let (mut spec, extension) = file.to_stored().map_err(refused)?;
+    let (spec, extension) = file.to_stored().map_err(refused)?;
     check_zone(&spec.schedule, state.timer(timer).map(|current| &current.spec.schedule)).map_err(refused)?;
-    // A new cluster sets its level just before its first write.
-    if state.feature_level() < TEMPLATE_INPUTS && state.revision().0 > 0 {
-        make_portable(&mut spec.schedule);
-    }
     Ok((spec, extension))
 }
 

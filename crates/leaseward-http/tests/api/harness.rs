@@ -180,18 +180,12 @@ impl Response {
 
 impl Cluster {
     pub(crate) async fn start(count: usize) -> Self {
-        Self::start_at_level(count, leaseward_state::feature::FEATURE_LEVEL).await
-    }
-
-    /// Returns a cluster of a release that knows this feature level.
-    pub(crate) async fn start_at_level(count: usize, feature_level: u32) -> Self {
         let dir = TempDir::new().unwrap();
         let peers: Vec<_> = (0..count).map(|_| free_address()).collect();
         let content = Arc::new(MemoryContent::default());
         let (mut nodes, mut addresses) = (Vec::new(), Vec::new());
         for (i, peer) in peers.iter().enumerate() {
             let settings = Settings {
-                feature_level,
                 segment_bytes: 256 << 10,
                 free_bytes_min: 0,
                 fatal: Arc::new(|reason| panic!("{reason}")),

@@ -87,21 +87,6 @@ async fn acquire_opens_its_session_in_the_same_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acquire_takes_two_entries_at_an_older_feature_level() {
-    let cluster = Cluster::start_at_level(1, 0).await;
-    let revision = || cluster.nodes[0].published().borrow().state.revision().0;
-    // A cluster's first command is preceded by one that sets the feature level.
-    cluster.session("job").await;
-    let before = revision();
-    let lease = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "1h" })).await.ok(200);
-    assert_eq!(revision(), before + 2, "older nodes cannot decode the combined entry");
-    cluster.get(&format!("/v1/sessions/{}", lease["session"].as_str().unwrap())).await.ok(200);
-    cluster.put("/v1/leases/a", json!({ "holder": "other" })).await.problem(409, "LW0202");
-    let sessions = cluster.get("/v1/sessions").await.ok(200);
-    assert_eq!(sessions["items"].as_array().unwrap().len(), 2, "the refused acquire's session has ended");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_carry_their_codes() {
     let cluster = Cluster::start(1).await;
     let too_short = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "100ms" })).await.problem(422, "LW0102");
@@ -307,16 +292,6 @@ async fn list_pages_share_one_revision() {
         seen.extend(names(&page));
     }
     assert_eq!(seen, ["l0", "l1", "l2", "l3", "l4"], "later writes are not listed");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_does_not_query_an_older_leader_for_remaining_time() {
-    let cluster = Cluster::start_at_level(3, 20).await;
-    cluster.put("/v1/leases/job", json!({ "holder": "a", "ttl": "1h" })).await.ok(200);
-    let follower = (cluster.leader().await + 1) % 3;
-    let response = execute(cluster.request_at(follower, "GET", "/v1/leases/job")).await;
-    let is_leader = response.header("leaseward-leader") == response.header("leaseward-served-by");
-    assert_eq!(response.ok(200)["remaining"].is_string(), is_leader);
 }
 
 mod timed {

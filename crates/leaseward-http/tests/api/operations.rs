@@ -212,12 +212,3 @@ async fn missed_deadline_stays_a_failure_and_warns_until_the_machine_is_resumed(
         assert_eq!(fixture.phase(&drain).await, "failed");
     }
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn drain_works_without_a_deadline_until_the_upgrade_is_finished() {
-    let cluster = Cluster::start_at_level(1, 21).await;
-    cluster.machine("m1").await;
-    cluster.post("/v1/machines/m1/drain", json!({ "reason": "r" })).await.ok(202);
-    let refused = cluster.post("/v1/machines/m1/drain", json!({ "reason": "r", "deadline": "1h" })).await;
-    assert!(refused.text.contains("feature level"), "{refused:?}");
-}

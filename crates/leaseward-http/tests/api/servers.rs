@@ -2,10 +2,9 @@
 
 use leaseward_http::model::ServerFile;
 use leaseward_state::command::{Assign, ServerReport};
-use leaseward_state::feature::QUERIES;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{Cause, ServerStatus};
-use leaseward_state::{Code, Command, FencingToken, MachineName, Reply, ServerName};
+use leaseward_state::{Command, FencingToken, MachineName, Reply, ServerName};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, execute};
@@ -270,11 +269,4 @@ async fn added_key_is_stored_shown_and_removed() {
         cluster.post("/v1/transaction", json!({ "operations": [put] })).await.ok(200);
         assert_eq!(cluster.get(path).await.ok(200)["spec"], normalized(probe));
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn added_key_needs_its_feature_level_unless_it_has_its_default() {
-    let cluster = Cluster::start_at_level(1, QUERIES - 1).await;
-    cluster.put("/v1/servers/web", with_probe(true)).await.ok(201);
-    cluster.put("/v1/servers/web", with_probe(false)).await.problem(409, Code::FeatureLevelTooLow.as_str());
 }

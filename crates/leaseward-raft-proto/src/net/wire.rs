@@ -280,7 +280,7 @@ pub enum RpcRequest {
     PutDelta(SharedBytes),
     /// Requests whether the node's disk was too full for proposals and content at its last check.
     Full,
-    /// Requests the digest of the state after the entry with this index, to detect divergence. Needs feature level 16.
+    /// Requests the digest of the state after the entry with this index, to detect divergence.
     Digest(u64),
     /// Identifies a program by its access token. Allowed only as the first request of a TLS connection without a client
     /// certificate.
@@ -308,7 +308,7 @@ pub enum RpcRequest {
         /// Whether the sender has passed its startup check. Only then does a leader record the addresses.
         admitted: bool,
     },
-    /// Requests a service's order, with a linearizable read. Needs feature level 19.
+    /// Requests a service's order, with a linearizable read.
     ServiceOrder {
         /// The machine that holds the service's lease.
         machine: MachineName,
@@ -316,7 +316,7 @@ pub enum RpcRequest {
         service: leaseward_state::ServiceName,
     },
     /// Long-polls for the holder of a lease. Returns when a later revision has another grant, or after ten seconds. "No
-    /// change" is reported only after a linearizable read. Only for nodes that can read feature level 19.
+    /// change" is reported only after a linearizable read.
     Lease {
         /// The lease to watch.
         lease: LeaseName,
@@ -324,10 +324,10 @@ pub enum RpcRequest {
         known: Option<(Revision, Option<FencingToken>)>,
     },
     /// Long-polls, for ten seconds at most, until a session holds a lease or has ended. The response is only a hint:
-    /// the waiter must confirm a grant by a renewal. Only for nodes that can read feature level 19.
+    /// the waiter must confirm a grant by a renewal.
     AwaitGrant(SessionId),
     /// Requests the policy and the newest version of a set, whether or not it is rolled out, for a publisher. The read
-    /// is linearizable. Only for nodes that can read feature level 19.
+    /// is linearizable.
     SetHead(SetName),
     /// A request about timers.
     Timers(timer::TimerQuery),
@@ -338,14 +338,14 @@ pub enum RpcRequest {
     /// nodes of a cluster that has a database.
     DatabaseHealth,
     /// Requests the time until these sessions expire, for display. It renews nothing, and proves nothing about
-    /// leadership. Needs feature level 21.
+    /// leadership.
     Remaining(Vec<SessionId>),
-    /// Requests the node's wall clock and disk sync time. Only for nodes that can read feature level 21.
+    /// Requests the node's wall clock and disk sync time.
     Stats,
     /// A capability's read or long poll. Only for nodes that can read feature level 23; they refuse a later poll.
     #[doc(hidden)]
     Poll(Doc<NamedPoll>),
-    /// An agent's long poll that waits longer. Only for nodes that can read feature level 30.
+    /// An agent's long poll that waits longer.
     #[doc(hidden)]
     Idle(idle::IdlePoll),
 }

@@ -87,18 +87,12 @@ impl Problem {
         Self { place: place.to_string(), ..self }
     }
 
-    /// Returns its notification in the form of feature level 27, which has only the object and the expiry.
-    #[must_use]
-    pub fn plain_notification(&self) -> Notification {
-        let kind = EventKind::announcing(&self.kind);
-        Notification { expires: self.expires, ..Notification::new(kind, &self.object_kind, &self.name) }
-    }
-
     /// Returns its notification.
     #[must_use]
     pub fn notification(&self, since: UnixMillis) -> Notification {
-        let plain = self.plain_notification();
+        let plain = Notification::new(EventKind::announcing(&self.kind), &self.object_kind, &self.name);
         Notification {
+            expires: self.expires,
             since: Some(since),
             problem: if plain.kind == EventKind::Problem { self.kind.clone() } else { String::new() },
             place: self.place.clone(),

@@ -12,7 +12,7 @@ use super::query::status;
 use super::query::timeouts::inherited_timeouts;
 use super::query::{guarded_units, unit_servers};
 use crate::audit::Principal;
-use crate::feature::{PROOFS, SHARED_HOSTS};
+use crate::feature::PROOFS;
 use crate::name::{MachineName, ServerName};
 use crate::poll::{Poll, Respond};
 use crate::server::Mount;
@@ -33,7 +33,7 @@ pub struct UnitOrders {
     pub servers: BTreeMap<String, UnitServer>,
     /// The unit of each other server. A former candidate keeps the guard that it has for one.
     pub others: BTreeMap<ServerName, String>,
-    /// Whether the cluster can record the statuses' fields of feature level 29.
+    /// Asks an agent of release 0.1.2 for complete statuses.
     pub takes_details: bool,
     /// The devices that it must check.
     pub devices: BTreeMap<String, MountOrder>,
@@ -109,7 +109,7 @@ impl Respond for UnitsPoll {
         }
         let others = unit_servers(state).filter(|(_, unit)| !orders.units.contains(*unit));
         orders.others = others.map(|(name, unit)| (name.clone(), unit.to_owned())).collect();
-        orders.takes_details = !orders.units.is_empty() && state.feature_level() >= SHARED_HOSTS;
+        orders.takes_details = !orders.units.is_empty();
 
         orders.devices = mount_orders(state, machine);
         let current = state.units.machine_mounts.get(machine).filter(|record| record.due.is_none());

@@ -19,7 +19,6 @@ mod parts;
 mod whole;
 
 use leaseward_state::config::{Chunk, Digest, Manifest};
-use leaseward_state::feature::{DELTAS_IN_PARTS, DELTAS_LEAVE_OUT};
 
 use crate::error::{Error, Result};
 use crate::format::tables::DigestSet;
@@ -47,20 +46,6 @@ pub enum Form {
     /// Like [`Form::Parts`], without the parts that do not fit, whose chunks must be fetched. Never used in the Raft
     /// log.
     SomeParts = 3,
-}
-
-impl Form {
-    /// Returns the best form that every node can read at this feature level.
-    #[must_use]
-    pub fn at(feature_level: u32) -> Self {
-        if feature_level >= DELTAS_IN_PARTS { Self::Parts } else { Self::Whole }
-    }
-
-    /// Like [`Form::at`], for a delta that is sent outside the log.
-    #[must_use]
-    pub fn beside_log_at(feature_level: u32) -> Self {
-        if feature_level >= DELTAS_LEAVE_OUT { Self::SomeParts } else { Self::at(feature_level) }
-    }
 }
 
 /// Reads the uncompressed bytes of a chunk. Called from several threads.

@@ -220,8 +220,6 @@ fn stored_deltas_of_each_form_decode() {
             Delta::open(&bytes).unwrap().decode(&v1, &|chunk| Ok(blobs[&chunk.digest].clone()), &mut |_| Ok(()));
         assert_eq!(decoded.unwrap(), v2);
     }
-    assert_eq!([8, 9].map(Form::at), FORMS, "a release of level 8 reads the first one only");
-    assert_eq!([8, 9, 10].map(Form::beside_log_at), [Form::Whole, Form::Parts, Form::SomeParts]);
 }
 
 #[test]

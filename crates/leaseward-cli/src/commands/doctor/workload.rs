@@ -99,7 +99,7 @@ impl Workload {
             let fact = format!("its servers and config sets were not checked: {}", error.message());
             findings.push(bad("cluster", state, fact, &format!("pass {flag}, or files with -f and --policy")));
         } else if let Some(route) = settings.and_then(|settings| Route::machine(&settings.node.name).ok()) {
-            // A machine that has not joined yet has no overrides, nor has a cluster of an older release.
+            // A machine that has not joined yet has no overrides.
             self.labels = api.get(route.then("labels")).await.ok();
             findings.extend(mounts_without_lease(api, settings.map(|settings| &settings.node.name)).await);
         }
@@ -112,7 +112,7 @@ impl Workload {
         self.candidates = api.get::<Policy>("/v1/policy").await?.candidates;
         let machines: MachineList = api.list("/v1/machines").await?;
         self.addresses = machines.items.into_iter().map(|machine| (machine.name, machine.address)).collect();
-        // A cluster of an older release has no keys.
+        // The caller may lack the right to read about keys.
         let keys = api.get::<KvStatus>("/v1/kv").await.ok().zip(api.get::<KeyPolicy>("/v1/policy/keys").await.ok());
         self.key_bytes = keys.map(|(status, policy)| status.quota_bytes + policy.effective_bytes);
         findings.push(ok("cluster", format!("servers: {}, config sets: {}", servers.items.len(), sets.items.len())));

@@ -17,7 +17,6 @@ use leaseward_state::command::PublishSet;
 use leaseward_state::config::exposure::repository_of;
 use leaseward_state::config::spec::{DriftRule, Layout};
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
-use leaseward_state::feature::SET_PLACES;
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, Command, MachineName, Revision, SetName, State, Term};
@@ -146,16 +145,10 @@ impl QuorumContent {
 /// Asks a member for the mode of a set's directory, which it tells only if other users cannot enter that. The outer
 /// `None` means that the agent did not respond.
 pub async fn member_private_mode(replica: &Replica, machine: &MachineName, set: &SetName) -> Option<Option<u32>> {
-    let line = async |query| match replica.query_agent(machine.clone(), query).await? {
-        AgentQueryResult::Lines(mut lines) => Some(lines.pop()),
-        _ => Some(None),
+    let mode = match replica.query_agent(machine.clone(), AgentQueryKind::PrivateMode(set.clone())).await? {
+        AgentQueryResult::Lines(mut lines) => lines.pop(),
+        _ => None,
     };
-    // An older node or agent could not decode the query.
-    let level = replica.published().borrow().state.feature_level();
-    if level < SET_PLACES || line(AgentQueryKind::level()).await?.and_then(|it| it.parse().ok()) < Some(SET_PLACES) {
-        return Some(None);
-    }
-    let mode = line(AgentQueryKind::PrivateMode(set.clone())).await?;
     Some(mode.and_then(|mode| u32::from_str_radix(&mode, 8).ok()))
 }
 

@@ -15,7 +15,6 @@ use leaseward_os::spawn_blocking;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::extended::Extensions;
 use leaseward_state::extension::Extension;
-use leaseward_state::feature::UNITS;
 use leaseward_state::unit::{
     MountStatuses, ReportMounts, ReportUnits, UnitOrders, UnitStatus, UnitStatuses, UnitsPoll,
 };
@@ -62,7 +61,7 @@ pub(super) async fn follow(
     views: watch::Receiver<MachineView>,
     status: watch::Receiver<SessionStatus>,
 ) {
-    let mut polls = OrderPolls::new(&reporter.client, UNITS, views, status);
+    let mut polls = OrderPolls::new(&reporter.client, views, status);
     let (publish, orders) = watch::channel(None);
     let fetch = async {
         while let Some(new) = polls.next(UnitsPoll(reporter.machine.clone())).await {
@@ -127,7 +126,7 @@ async fn check_units(reporter: &Reporter, guards: UnitGuards, mut orders: watch:
 fn guard_only(guards: &UnitGuards, orders: &UnitOrders) -> (UnitStatuses, Result<bool, String>) {
     let statuses = orders.units.iter().map(|unit| {
         let status = guards.check(unit, orders.servers.get(unit)).bounded();
-        (unit.clone(), if orders.takes_details { status } else { status.without_details() })
+        (unit.clone(), status)
     });
     (statuses.collect(), guards.remove_surplus(orders))
 }

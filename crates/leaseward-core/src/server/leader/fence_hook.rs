@@ -24,7 +24,7 @@ use leaseward_failover::plan::{LeaderObservations, brake};
 use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_raft::{BoxedFuture, Replica};
-use leaseward_state::feature::{FENCE_RUNS, PROOFS};
+use leaseward_state::feature::PROOFS;
 use leaseward_state::machine::{MachineCommand, awaited_return, fence_runs};
 use leaseward_state::propose::Propose;
 use leaseward_state::rules::SafetyRule;
@@ -198,12 +198,12 @@ impl Fencer<'_> {
             }
             let (cancel, runner, term) = (CancellationToken::new(), Arc::clone(self.runner), self.term);
             attempts.cancel = Some(cancel.clone().drop_guard());
-            let begin = (state.feature_level() >= FENCE_RUNS).then(|| MachineCommand::BeginFence {
+            let begin = MachineCommand::BeginFence {
                 machine: lost.machine.clone(),
                 seen: state.revision(),
                 timeout_ms: lost.hook.timeout_ms.saturating_add(SETTLE.as_millis() as u64),
                 term,
-            });
+            };
             let is_connected = state.machine(&lost.machine).is_some_and(|machine| machine.session.is_some());
             let is_reset = is_connected && state.is_reset_due(&lost.machine);
             let attempt = Attempt { replica: replica.clone(), begin, is_reset, runner, term, cancel };
@@ -300,8 +300,8 @@ async fn transfer_if_hung(replica: Replica, instance: LostInstance, may_transfer
 /// One run of a hook.
 struct Attempt {
     replica: Replica,
-    /// `None` below the feature level that records runs.
-    begin: Option<MachineCommand>,
+    /// The command that records the run.
+    begin: MachineCommand,
     /// Whether the machine is connected, and so may have a working voter.
     is_reset: bool,
     runner: HookRunner,
@@ -319,12 +319,10 @@ impl Attempt {
         }
 
         // The commit also shows that this node still leads, and that the machine has not come back meanwhile.
-        if let Some(begin) = begin {
-            let outcome = propose.propose_internal(Command::from(begin).into()).await.map(|committed| committed.reply);
-            if !matches!(outcome, Ok(Reply::Done)) {
-                debug!(%server, %machine, ?outcome, "the fence hook may not start");
-                return Some((server, token));
-            }
+        let outcome = propose.propose_internal(Command::from(begin).into()).await.map(|committed| committed.reply);
+        if !matches!(outcome, Ok(Reply::Done)) {
+            debug!(%server, %machine, ?outcome, "the fence hook may not start");
+            return Some((server, token));
         }
 
         warn!(%server, %machine, %token, "running the fence hook for a lost instance");

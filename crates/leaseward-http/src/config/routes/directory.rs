@@ -4,7 +4,6 @@ use axum::Json;
 use axum::extract::{Path, State};
 use leaseward_core::internal::member_private_mode;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
-use leaseward_state::feature::PROBLEMS;
 use leaseward_state::{Code, MachineName, SetName};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -21,7 +20,7 @@ use crate::response::{At, Fault};
 pub struct MemberDirectory {
     /// Its absolute path.
     pub path: String,
-    /// Its mode in octal, if other users cannot enter it. Agents of release 0.1.1 and earlier do not tell.
+    /// Its mode in octal, if other users cannot enter it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub private_mode: Option<String>,
 }
@@ -46,10 +45,6 @@ async fn directory(
     let state = api.read(&fresh).await?;
     state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let is_connected = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?.session.is_some();
-    if state.feature_level() < PROBLEMS {
-        let reason = format!("this request needs feature level {PROBLEMS}: finish the upgrade");
-        return Err(problem::of(Code::FeatureLevelTooLow, reason).into());
-    }
     if is_connected
         && let Some(AgentQueryResult::Lines(lines)) =
             api.replica.query_agent(machine.clone(), AgentQueryKind::Directory(set.clone())).await
@@ -58,6 +53,6 @@ async fn directory(
             member_private_mode(&api.replica, &machine, &set).await.flatten().map(|it| format!("{it:o}"));
         return Ok(At(state.revision(), Json(MemberDirectory { path: lines.concat(), private_mode })));
     }
-    let reason = format!("the agent of {machine} did not respond: it is down, or of an earlier release");
+    let reason = format!("the agent of {machine} did not respond");
     Err(problem::of(Code::WrongState, reason).into())
 }

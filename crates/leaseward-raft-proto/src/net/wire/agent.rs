@@ -45,11 +45,11 @@ pub enum AgentQueryKind {
     },
     /// Starts an action, or polls for its result. Only for an agent that responded to [`AgentQueryKind::identify`].
     Act(Box<ActionRequest>),
-    /// Requests the path of a set's directory, as one line. Agents know it from feature level 28 on.
+    /// Requests the path of a set's directory, as one line.
     Directory(SetName),
-    /// Requests an [`AgentQueryResult::Unit`] for a systemd unit. Agents know it from feature level 28 on.
+    /// Requests an [`AgentQueryResult::Unit`] for a systemd unit.
     Unit(String),
-    /// Requests an [`AgentQueryResult::UnitSetup`]. Only for an agent whose [`AgentQueryKind::level`] is at least 29.
+    /// Requests an [`AgentQueryResult::UnitSetup`].
     UnitSetup {
         /// A systemd unit.
         unit: String,
@@ -57,7 +57,7 @@ pub enum AgentQueryKind {
         mounts: Vec<Mount>,
     },
     /// Requests one line for each of these mount points that would stay busy after the machine's servers have stopped.
-    /// Only for an agent whose [`AgentQueryKind::level`] is at least 29.
+    ///
     BusyMounts(Vec<String>),
     /// Requests the octal mode of a set's directory as one line, or no line if every user may enter it. Only for an
     /// agent whose [`AgentQueryKind::level`] is at least 30.

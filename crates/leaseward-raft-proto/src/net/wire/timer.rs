@@ -4,7 +4,7 @@ use leaseward_state::timer::{HistoryEntry, Run, Timer};
 use leaseward_state::{MachineName, Revision, SessionId, TimerName, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// A request about timers. Only nodes of feature level 19 or above can read it.
+/// A request about timers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TimerQuery {
     /// Long-polls until a timer's command may run on the machine.

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, Principal};
-use leaseward_state::feature::{PRINCIPALS, SAFEGUARDS};
 use leaseward_state::propose::Committed;
-use leaseward_state::{Command, Refusal, Reply, Revision};
+use leaseward_state::{Command, Refusal, Reply};
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -19,14 +18,14 @@ use crate::tls::TlsError;
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Returns the command with its principal, if it is administrative and the cluster can record that.
+    /// Returns the command with its principal, if it is administrative .
     #[must_use]
     pub fn attributed(&self, command: Command, principal: impl FnOnce() -> Principal) -> Command {
         self.parts.forwarder.attributed(command, principal)
     }
 
-    /// Returns the command so that it takes effect only while `credential` permits it. Without a credential, or below
-    /// feature level 22, this is [`Replica::attributed`].
+    /// Returns the command so that it takes effect only while `credential` permits it. Without a credential, this is
+    /// [`Replica::attributed`].
     #[doc(hidden)]
     #[must_use]
     pub fn authorized(
@@ -60,29 +59,16 @@ impl Replica {
         principal: Principal,
         credential: Option<Credential>,
     ) -> RpcResponse {
-        let was_recorded = self.parts.forwarder.level() >= PRINCIPALS;
-        if let Err(refusal) = self.parts.forwarder.audit_member_change(&change, principal.clone(), credential).await {
+        if let Err(refusal) = self.parts.forwarder.audit_member_change(&change, principal, credential).await {
             return refusal.into();
         }
-        let response = self.ask_self(RpcRequest::Members(change.clone())).await;
-        // This change may be the one that turns recording on.
-        if !was_recorded && change == MemberChange::FinishUpgrade && self.read().await.is_ok() {
-            self.parts.forwarder.audit_member_change(&change, principal, None).await.ok();
-        }
-        response
+        self.ask_self(RpcRequest::Members(change)).await
     }
 }
 
 impl Forwarder {
-    fn level(&self) -> u32 {
-        let state = self.route.view.state();
-        // The first command of a cluster gives it the leader's level.
-        let is_new = state.revision() == Revision(0) && self.route.view.leading().is_some();
-        if is_new { self.route.node.settings().feature_level } else { state.feature_level() }
-    }
-
     pub(crate) fn attributed(&self, command: Command, principal: impl FnOnce() -> Principal) -> Command {
-        if command.is_of_programs() || self.level() < PRINCIPALS { command } else { command.by(principal()) }
+        if command.is_of_programs() { command } else { command.by(principal()) }
     }
 
     pub(crate) fn authorized(
@@ -91,7 +77,7 @@ impl Forwarder {
         credential: Option<Credential>,
         principal: impl FnOnce() -> Principal,
     ) -> Command {
-        match credential.filter(|_| self.level() >= SAFEGUARDS) {
+        match credential {
             // Nothing records this caller, and finding its user costs a system call.
             Some(Credential::Absent) if command.is_of_programs() => {
                 command.authorized(Principal::Anonymous(String::new()), Credential::Absent)
@@ -108,10 +94,6 @@ impl Forwarder {
         principal: Principal,
         credential: Option<Credential>,
     ) -> Result<(), TlsError> {
-        if self.level() < PRINCIPALS {
-            return Ok(());
-        }
-
         let (action, node) = match *change {
             MemberChange::Promote(id) => ("promote_node", Some(id)),
             MemberChange::Demote(id) => ("demote_node", Some(id)),

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_state::SessionId;
-use leaseward_state::feature::REMAINING_TIME;
 use tokio::time::{Instant, timeout};
 
 use super::route::ATTEMPT_TIMEOUT;
@@ -16,17 +15,14 @@ use crate::replica::Replica;
 impl Replica {
     /// Returns the time until each of these sessions expires, for display. Sessions that have ended are left out.
     ///
-    /// On a follower, the result is empty if the leader does not respond within `time_limit` and a round trip, or if the
-    /// cluster is below feature level 21. Cancel safe.
+    /// On a follower, the result is empty if the leader does not respond within `time_limit` and a round trip.
+    /// Cancel safe.
     pub async fn remaining(&self, sessions: Vec<SessionId>, time_limit: Duration) -> BTreeMap<SessionId, Duration> {
         let Some((leader, info)) = self.parts.view.leader().filter(|_| !sessions.is_empty()) else {
             return BTreeMap::new();
         };
         if leader == self.parts.node.id() {
             return self.sessions().map(|local| local.remaining_of(&sessions)).unwrap_or_default();
-        }
-        if self.published().borrow().state.feature_level() < REMAINING_TIME {
-            return BTreeMap::new();
         }
         let (request, sent) = (RpcRequest::Remaining(sessions), Instant::now());
         let call = self.parts.node.call(leader, &info.peer_address, &request, ATTEMPT_TIMEOUT);

@@ -8,7 +8,6 @@ use std::sync::Weak;
 
 use futures_util::future::join_all;
 use leaseward_state::Code;
-use leaseward_state::feature::STATE_DIGESTS;
 use tokio::time::sleep;
 use tracing::{error, info};
 
@@ -115,8 +114,9 @@ impl Health {
     }
 
     async fn compare_digests(&self, index: u64) -> Verdict {
-        let is_supported = self.view.feature_level() >= STATE_DIGESTS && !broken(Rule::Digest);
-        let Some(own_digest) = self.digests.at(index).filter(|_| is_supported) else { return Verdict::Unknown };
+        let Some(own_digest) = self.digests.at(index).filter(|_| !broken(Rule::Digest)) else {
+            return Verdict::Unknown;
+        };
         let (membership, own_id, request) = (self.view.membership(), self.node.id(), &RpcRequest::Digest(index));
         let voters: BTreeSet<_> = membership.voters.iter().flatten().collect();
         let others = membership.nodes.iter().filter(|(id, _)| **id != own_id && voters.contains(id));

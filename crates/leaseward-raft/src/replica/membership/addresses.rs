@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
 use leaseward_os::TaskSet;
-use leaseward_state::feature::ADDRESS_CHANGES;
 use openraft::ChangeMembers;
 use tokio::time::{sleep, timeout};
 use tracing::info;
@@ -68,8 +67,7 @@ async fn announce(links: Links, address: String, hello: Hello, request: RpcReque
     let peer = Connection::open_with(links.connector(), &address, &hello).await.ok()?;
     let time_limit = HELLO_TIMEOUT + peer.path().allowance();
     let RpcResponse::Status(status) = peer.call(&RpcRequest::Status, time_limit).await.ok()? else { return None };
-    if status.feature_level >= ADDRESS_CHANGES
-        && status.quarantined.is_none()
+    if status.quarantined.is_none()
         && let RpcResponse::Address(address) = peer.call(&request, time_limit).await.ok()?
     {
         links.redirect(peer.node(), address);

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use leaseward_state::feature::ENDURANCE;
 use leaseward_state::machine::{NodeHealth, NodeHealthPoll};
 use leaseward_state::poll::Respond;
 use leaseward_state::{MachineName, State};
@@ -71,9 +70,8 @@ impl Members {
         }
         let address = self.view.membership().nodes.remove(&id)?.peer_address;
         let call = async |request| self.node.call(id, &address, &request, PROBE_TIMEOUT).await.ok();
-        // An older node would close the connection at the poll.
         let RpcResponse::Status(status) = call(RpcRequest::Status).await? else { return None };
-        (status.feature_level >= ENDURANCE && status.quarantined.is_none()).then_some(())?;
+        status.quarantined.is_none().then_some(())?;
         let RpcResponse::Polled(bytes) = call(RpcRequest::Poll(NodeHealthPoll.into())).await? else { return None };
         NodeHealthPoll::decode(bytes.as_slice())
     }

@@ -12,7 +12,6 @@ use leaseward_state::access::{
 };
 use leaseward_state::audit::Principal;
 use leaseward_state::config::EarlierVersionPoll;
-use leaseward_state::feature::SAFEGUARDS;
 use leaseward_state::named_polls::NamedPoll;
 use leaseward_state::poll::Respond;
 use leaseward_state::tls::Subject;
@@ -111,6 +110,7 @@ impl PeerServer {
         if is_unknown && self.identify(caller).is_err() {
             // The token or the enrolment may be newer than this node's state.
             self.forwarder
+                .reader()
                 .read_within(HELLO_TIMEOUT / 2 + 2 * self.node.links().longest_round_trip())
                 .await
                 .map_err(|error| TlsError::new(Code::Unavailable, error))?;
@@ -371,7 +371,6 @@ fn restrict(
     }
     let (command, principal) = (proposal.command.clone(), principal.clone());
     proposal.command = match credential {
-        _ if state.feature_level() < SAFEGUARDS => command.by(principal),
         Credential::Program(bearer) => command.authorized(principal, bearer.credential()),
         Credential::Machine(certificate) => {
             command.authorized(principal, access::Credential::Key(certificate.subject.key))

@@ -6,7 +6,6 @@
 
 use std::sync::atomic::Ordering;
 
-use leaseward_state::feature::SAFE_AT_CREATION;
 use leaseward_state::named_polls::NamedPoll;
 use leaseward_state::timer::TimerPoll;
 use leaseward_state::{Command, Revision, SessionId, State};
@@ -57,7 +56,7 @@ impl PeerServer {
             let published = self.view.published();
             let state = &published.borrow().state;
             // Before its first entry a node cannot know the age of its cluster.
-            let may_be_new = state.revision() == Revision(0) && self.node.settings().feature_level >= SAFE_AT_CREATION;
+            let may_be_new = state.revision() == Revision(0);
             !may_be_new && !state.has_safe_defaults()
         })
     }
@@ -70,7 +69,7 @@ impl PeerServer {
     /// Returns why a connection may not send this hello, or this request.
     pub(crate) fn forbids(&self, origin: &Origin, hello: &Hello, request: Option<&RpcRequest>) -> Option<String> {
         if self.trusts(origin) {
-            let is_peer = hello.node.is_some() || matches!(request, Some(RpcRequest::View { .. }));
+            let is_peer = hello.node.is_some() || request.is_some_and(is_for_orders);
             if is_peer && self.chosen_trust().is_none() && !origin.is_privileged() {
                 self.has_unprivileged_peer.store(true, Ordering::Relaxed);
             }
@@ -79,6 +78,14 @@ impl PeerServer {
         let is_allowed =
             hello.node.is_none() && request.is_none_or(|request| is_unprivileged(&self.view.current().state, request));
         (!is_allowed).then(|| origin.refusal())
+    }
+}
+
+/// Returns whether a request is the poll that every agent sends.
+fn is_for_orders(request: &RpcRequest) -> bool {
+    match request {
+        RpcRequest::Poll(poll) => matches!(poll.get(), Ok(NamedPoll::Machine(_))),
+        other => matches!(other, RpcRequest::View { .. }),
     }
 }
 

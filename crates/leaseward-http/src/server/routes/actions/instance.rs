@@ -9,7 +9,6 @@
 use leaseward_raft::limits::ACTION_ABANDONED_AFTER;
 use leaseward_raft::net::wire::{ActionRequest, AgentQueryKind, AgentQueryResult, ServerAction};
 use leaseward_state::audit::Action;
-use leaseward_state::feature::SERVER_OPTIONS;
 use leaseward_state::{Code, Command, FencingToken, MachineName, Refusal, Revision, ServerName, State};
 use tokio::time::Instant;
 
@@ -50,11 +49,6 @@ impl<'a> Instance<'a> {
     ) -> Result<Self, Fault> {
         let found = state.server(server).ok_or_else(|| not_found("server", server))?;
         check_single(state, server, verb).map_err(|refusal| api.refusal_fault(&refusal))?;
-        if state.feature_level() < SERVER_OPTIONS {
-            return Err(
-                api.refusal_fault(&Refusal::FeatureLevel { needs: SERVER_OPTIONS, level: state.feature_level() })
-            );
-        }
         let Some(at) = found.assignment() else {
             let why = format!("{verb} needs a running server, and this one is not running");
             return Err(api.refusal_fault(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
