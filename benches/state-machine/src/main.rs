@@ -13,7 +13,7 @@ use std::time::Duration;
 use leaseward_raft::apply_encoded;
 use leaseward_raft::consensus::state_machine::StateMachine;
 use leaseward_raft::storage::snapshot::Snapshots;
-use leaseward_raft::storage::store::{AppliedTo, MemoryStore};
+use leaseward_raft::storage::store::{AppliedPosition, MemoryStore};
 use leaseward_state::{Reply, State};
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
@@ -58,7 +58,7 @@ fn run_rows(is_traced: bool) -> Result<Value> {
     let (runtime, dir) = (Builder::new_current_thread().build()?, tempfile::tempdir()?);
     let (snapshots, store) = (Snapshots::open(dir.path(), 1)?, Box::new(MemoryStore::default()));
     let (mut machine, _published, _) =
-        StateMachine::new(State::default(), AppliedTo::default(), snapshots, None, store);
+        StateMachine::new(State::default(), AppliedPosition::default(), snapshots, None, store);
     let (mut workload, history) = Workload::new();
     apply(&runtime, &mut machine, &history);
 

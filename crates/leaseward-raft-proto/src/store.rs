@@ -18,7 +18,7 @@ use crate::stored::{LogPosition, StoredMembership};
 
 /// How far the log is applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppliedTo {
+pub struct AppliedPosition {
     /// The last applied entry.
     pub position: Option<LogPosition>,
     /// The membership as of that entry.
@@ -51,10 +51,10 @@ pub trait StateStore: Send + 'static {
     /// # Errors
     /// [`Unusable`] if it is incomplete or corrupt.
     #[allow(clippy::type_complexity, reason = "a pair of a marker and the records under it")]
-    fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable>;
+    fn load(&mut self) -> Result<Option<(AppliedPosition, Vec<(RecordKey, Record)>)>, Unusable>;
 
     /// Returns how far the stored state is applied, if that is known without reading it.
-    fn peek_applied(&self) -> Option<AppliedTo> {
+    fn peek_applied(&self) -> Option<AppliedPosition> {
         None
     }
 
@@ -67,16 +67,20 @@ pub trait StateStore: Send + 'static {
     ///
     /// # Errors
     /// [`Unusable`]; the store's content is then unknown.
-    fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable>;
+    fn write(&mut self, changes: &[Change], applied: &AppliedPosition) -> Result<(), Unusable>;
 
     /// Replaces all records and the applied position.
     ///
     /// # Errors
     /// [`Unusable`]; the store's content is then unknown.
-    fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable>;
+    fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedPosition) -> Result<(), Unusable>;
 
     /// As [`StateStore::write`], for more changes than should be in memory at once.
-    fn write_from(&mut self, changes: &mut dyn Iterator<Item = Change>, applied: &AppliedTo) -> Result<(), Unusable> {
+    fn write_from(
+        &mut self,
+        changes: &mut dyn Iterator<Item = Change>,
+        applied: &AppliedPosition,
+    ) -> Result<(), Unusable> {
         self.write(&changes.collect::<Vec<_>>(), applied)
     }
 
@@ -84,7 +88,7 @@ pub trait StateStore: Send + 'static {
     fn replace_from(
         &mut self,
         records: &mut dyn Iterator<Item = (RecordKey, Record)>,
-        applied: &AppliedTo,
+        applied: &AppliedPosition,
     ) -> Result<(), Unusable> {
         self.replace(&records.collect::<Vec<_>>(), applied)
     }
@@ -109,18 +113,18 @@ struct Inner {
     /// The contents that survive any power failure.
     durable: StoreContents,
     /// The later writes, oldest first.
-    since: VecDeque<(Vec<Change>, AppliedTo)>,
+    since: VecDeque<(Vec<Change>, AppliedPosition)>,
 }
 
 /// The contents of a store at one moment.
 #[derive(Debug, Clone, Default)]
 struct StoreContents {
-    applied: Option<AppliedTo>,
+    applied: Option<AppliedPosition>,
     records: BTreeMap<RecordKey, Record>,
 }
 
 impl StoreContents {
-    fn write(&mut self, changes: &[Change], applied: &AppliedTo) {
+    fn write(&mut self, changes: &[Change], applied: &AppliedPosition) {
         for (key, record) in changes {
             match record {
                 Some(record) => self.records.insert(key.clone(), record.clone()),
@@ -159,18 +163,18 @@ impl MemoryStore {
 }
 
 impl StateStore for MemoryStore {
-    fn peek_applied(&self) -> Option<AppliedTo> {
+    fn peek_applied(&self) -> Option<AppliedPosition> {
         Some(self.0.lock().expect("lock is not poisoned").now.applied.clone().unwrap_or_default())
     }
 
-    fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable> {
+    fn load(&mut self) -> Result<Option<(AppliedPosition, Vec<(RecordKey, Record)>)>, Unusable> {
         let inner = self.0.lock().expect("lock is not poisoned");
         Ok(inner.now.applied.clone().map(|applied| {
             (applied, inner.now.records.iter().map(|(key, record)| (key.clone(), record.clone())).collect())
         }))
     }
 
-    fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable> {
+    fn write(&mut self, changes: &[Change], applied: &AppliedPosition) -> Result<(), Unusable> {
         let mut inner = self.0.lock().expect("lock is not poisoned");
         inner.now.write(changes, applied);
         inner.since.push_back((changes.to_vec(), applied.clone()));
@@ -182,7 +186,7 @@ impl StateStore for MemoryStore {
         Ok(())
     }
 
-    fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable> {
+    fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedPosition) -> Result<(), Unusable> {
         let now = StoreContents { applied: Some(applied.clone()), records: records.iter().cloned().collect() };
         self.0.lock().expect("lock is not poisoned").now = now;
         self.make_durable()

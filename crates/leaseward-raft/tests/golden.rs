@@ -22,7 +22,7 @@ use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose};
 use leaseward_raft::runtime::disk::{Disk, RealDisk};
 use leaseward_raft::storage::identity::{DataDir, Identity};
 use leaseward_raft::storage::snapshot::Snapshots;
-use leaseward_raft::storage::store::AppliedTo;
+use leaseward_raft::storage::store::AppliedPosition;
 use leaseward_raft::storage::wal::{Record as LogRecord, RecordKind, Wal, WalIdentity};
 use leaseward_raft::stored::{Entry, LogPosition, Payload};
 use leaseward_state::{Command, State};
@@ -285,7 +285,7 @@ fn log_types() {
     check("membership", &[samples::membership()]);
     check("stored_membership", &[samples::stored_membership()]);
     check("log_position", &[Some(samples::position()), None]);
-    check("applied_to", &[AppliedTo::default(), samples::applied_to()]);
+    check("applied_to", &[AppliedPosition::default(), samples::applied_to()]);
 }
 
 #[test]

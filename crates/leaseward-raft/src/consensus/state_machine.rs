@@ -27,7 +27,7 @@ use crate::consensus::state_digest::{DigestHistory, StateDigest};
 use crate::consensus::wakeups::{Waker, Wakeups};
 use crate::runtime::background;
 use crate::storage::snapshot::Snapshots;
-use crate::storage::store::{AppliedTo, StateStore};
+use crate::storage::store::{AppliedPosition, StateStore};
 use crate::storage::store_writer::StoreWriter;
 use crate::stored::{LogPosition, StoredMembership};
 use crate::types::{Batch, BatchReplies, NodeId, NodeInfo, SnapshotFile, TypeConfig};
@@ -42,15 +42,15 @@ const FEW_RECORDS: usize = 2_048;
 
 /// The newest snapshot that this process has loaded, written or installed. Shared with the builder.
 #[derive(Clone, Default)]
-struct Current(Arc<Mutex<Option<(AppliedTo, SnapshotFile)>>>);
+struct Current(Arc<Mutex<Option<(AppliedPosition, SnapshotFile)>>>);
 
 impl Current {
-    fn get(&self) -> Option<(AppliedTo, SnapshotFile)> {
+    fn get(&self) -> Option<(AppliedPosition, SnapshotFile)> {
         self.0.lock().expect("lock is not poisoned").clone()
     }
 
     /// Ignores an older snapshot, because the log may not continue from it.
-    fn advance(&self, applied: AppliedTo, file: SnapshotFile) {
+    fn advance(&self, applied: AppliedPosition, file: SnapshotFile) {
         let mut current = self.0.lock().expect("lock is not poisoned");
         if current.as_ref().is_none_or(|(existing, _)| existing.position <= applied.position) {
             *current = Some((applied, file));
@@ -61,7 +61,7 @@ impl Current {
 /// Implements openraft's state machine on [`State`].
 pub struct StateMachine {
     state: Arc<State>,
-    applied: AppliedTo,
+    applied: AppliedPosition,
     began: Option<(Term, Revision)>,
     publish: watch::Sender<Published>,
     /// Declared after `publish`, for the order in which they are dropped.
@@ -82,9 +82,9 @@ impl StateMachine {
     /// and the thread that persists the state. That thread ends after the state machine; a simulated host has none.
     pub fn new(
         state: State,
-        applied: AppliedTo,
+        applied: AppliedPosition,
         snapshots: Snapshots,
-        current: Option<(AppliedTo, SnapshotFile)>,
+        current: Option<(AppliedPosition, SnapshotFile)>,
         store: Box<dyn StateStore>,
     ) -> (Self, watch::Receiver<Published>, Option<JoinHandle<()>>) {
         let state = Arc::new(state);
@@ -133,7 +133,7 @@ impl StateMachine {
     }
 
     /// Continues from the state of a snapshot. Cancel safe.
-    pub(crate) async fn replace(&mut self, state: State, applied: AppliedTo) {
+    pub(crate) async fn replace(&mut self, state: State, applied: AppliedPosition) {
         let copy = state.clone();
         self.digest = off_thread(move || StateDigest::compute(&copy)).await;
         (self.state, self.applied, self.began) = (Arc::new(state), applied, None);
@@ -254,7 +254,7 @@ pub(crate) fn apply_batch(state: &mut State, term: Term, batch: Batch) -> BatchR
     BatchReplies { replies }
 }
 
-fn meta(applied: &AppliedTo) -> SnapshotMeta<NodeId, NodeInfo> {
+fn meta(applied: &AppliedPosition) -> SnapshotMeta<NodeId, NodeInfo> {
     SnapshotMeta {
         last_log_id: applied.position.map(Into::into),
         last_membership: applied.membership.clone().into(),
@@ -371,7 +371,7 @@ const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 /// Writes a point-in-time snapshot while entries continue to be applied.
 pub struct Builder {
     state: Arc<State>,
-    applied: AppliedTo,
+    applied: AppliedPosition,
     snapshots: Snapshots,
     current: Current,
 }
@@ -441,7 +441,7 @@ mod tests {
         assert!(!is_quick(&state, &Command::CloseSessions { term: Term(1), sessions: Vec::new() }));
     }
 
-    fn at(index: u64) -> AppliedTo {
-        AppliedTo { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedTo::default() }
+    fn at(index: u64) -> AppliedPosition {
+        AppliedPosition { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedPosition::default() }
     }
 }

@@ -13,7 +13,7 @@ use crate::codec::{
 };
 use crate::consensus::state_machine::{Published, StateMachine, joined, may_take_long};
 use crate::limits::{APPEND_BYTES_MAX, RECORD_BYTES_MAX};
-use crate::storage::store::AppliedTo;
+use crate::storage::store::AppliedPosition;
 use crate::stored::{Entry, LogPosition, Payload};
 use crate::types::{BatchReplies, Metrics};
 
@@ -119,7 +119,7 @@ impl Applier {
     }
 
     /// Replaces the state with a snapshot's, if that is newer.
-    pub(super) async fn install(&self, state: leaseward_state::State, applied: AppliedTo) {
+    pub(super) async fn install(&self, state: leaseward_state::State, applied: AppliedPosition) {
         let mut machine = self.machine.lock().await;
         if let Some(machine) = machine.as_mut().filter(|_| applied.position.is_some_and(|at| at.index > self.index())) {
             *self.recent.lock().expect("lock is not poisoned") = RecentEntries::default();
@@ -155,7 +155,7 @@ impl Applier {
     }
 
     fn report(&self) {
-        let AppliedTo { position, membership } = self.published.borrow().applied.clone();
+        let AppliedPosition { position, membership } = self.published.borrow().applied.clone();
         let index = position.map(|at| at.index);
         if index > self.last_committed().map(|at| at.index) {
             self.mark.send_replace(position);

@@ -13,7 +13,7 @@ use super::snapshots::{download, upload};
 use super::verify::{VerifyError, verify};
 use crate::consensus::state_machine::apply_batch;
 use crate::storage::snapshot::Snapshots;
-use crate::storage::store::AppliedTo;
+use crate::storage::store::AppliedPosition;
 use crate::stored::{LogPosition, Membership, Payload, StoredMembership};
 use crate::types::Batch;
 
@@ -28,9 +28,9 @@ pub(crate) struct Image {
 
 impl Image {
     /// Returns the position of the image as the first snapshot of a generation.
-    pub(crate) fn as_start(&self) -> AppliedTo {
+    pub(crate) fn as_start(&self) -> AppliedPosition {
         let position = Some(LogPosition { term: 0, node: 0, index: self.index });
-        AppliedTo { position, membership: StoredMembership { at: position, membership: self.membership.clone() } }
+        AppliedPosition { position, membership: StoredMembership { at: position, membership: self.membership.clone() } }
     }
 }
 

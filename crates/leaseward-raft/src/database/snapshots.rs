@@ -17,7 +17,7 @@ use crate::consensus::state_machine::Published;
 use crate::limits::SNAPSHOT_VERIFY_INTERVAL;
 use crate::runtime::background;
 use crate::storage::snapshot::{SnapshotError, Snapshots};
-use crate::storage::store::AppliedTo;
+use crate::storage::store::AppliedPosition;
 
 /// How often the leader checks the size of the log, and that the tables are complete.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ pub(super) async fn upload(
     tables: &mut Tables,
     snapshots: &Snapshots,
     state: Arc<State>,
-    applied: AppliedTo,
+    applied: AppliedPosition,
 ) -> Result<u64, DatabaseError> {
     let (writer, index) = (snapshots.clone(), applied.position.map_or(0, |at| at.index));
     let written = background::blocking(move || writer.write(&state, &applied)).await;
@@ -59,7 +59,7 @@ pub(super) async fn download(
     tables: &mut Tables,
     snapshots: &Snapshots,
     head: &Head,
-) -> Result<Option<(State, AppliedTo)>, DatabaseError> {
+) -> Result<Option<(State, AppliedPosition)>, DatabaseError> {
     fetch(tables, snapshots, head).await?.transpose().map_err(file_error)
 }
 
@@ -68,7 +68,7 @@ async fn fetch(
     tables: &mut Tables,
     snapshots: &Snapshots,
     head: &Head,
-) -> Result<Option<Result<(State, AppliedTo), SnapshotError>>, DatabaseError> {
+) -> Result<Option<Result<(State, AppliedPosition), SnapshotError>>, DatabaseError> {
     let (snapshots, path) = (snapshots.clone(), snapshots.incoming("database"));
     let created = path.clone();
     let mut file = file_io(move || File::create(created)).await?;

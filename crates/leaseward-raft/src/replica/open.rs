@@ -28,7 +28,7 @@ use crate::storage::cache::{Cache, CacheWriter};
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::sled_store::SledStore;
 use crate::storage::snapshot::{SnapshotError, SnapshotHead, Snapshots};
-use crate::storage::store::{AppliedTo, StateStore};
+use crate::storage::store::{AppliedPosition, StateStore};
 use crate::storage::wal::{Wal, WalError, WalIdentity, Writer};
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo, SnapshotFile};
@@ -97,7 +97,7 @@ pub(crate) async fn stores(
                     "entries up to {purged} were purged, and no snapshot that covers them is readable"
                 ))));
             }
-            (None, None) => (AppliedTo::default(), State::empty(Generation(identity.generation))),
+            (None, None) => (AppliedPosition::default(), State::empty(Generation(identity.generation))),
         };
         let (applied, current) = fill_in_own_info(identity.node, &own_info, applied, &state, current, &snapshots)
             .map_err(|error| StartError::Core(error.to_string()))?;
@@ -186,21 +186,21 @@ fn state_store(dir: &Path) -> io::Result<Box<dyn StateStore>> {
 }
 
 /// The current snapshot: its log position and its file.
-type Current = Option<(AppliedTo, SnapshotFile)>;
+type Current = Option<(AppliedPosition, SnapshotFile)>;
 
 /// A state with its log position, if one is usable.
-type Loaded = Option<(AppliedTo, State)>;
+type Loaded = Option<(AppliedPosition, State)>;
 
 /// Fills in the name and addresses of a restored cluster's only node from its settings, because the restore did not
 /// know them. That needs no log entry: no other node can know the cluster yet.
 fn fill_in_own_info(
     node: NodeId,
     own: &NodeInfo,
-    mut applied: AppliedTo,
+    mut applied: AppliedPosition,
     state: &State,
     current: Current,
     snapshots: &Snapshots,
-) -> Result<(AppliedTo, Current), SnapshotError> {
+) -> Result<(AppliedPosition, Current), SnapshotError> {
     match applied.membership.membership.nodes.get_mut(&node) {
         Some(info) if info.peer_address.is_empty() => *info = own.clone(),
         _ => return Ok((applied, current)),
@@ -229,7 +229,11 @@ fn load_states(
 }
 
 /// Returns the newest snapshot from which the log continues, and its state if that is newer than the stored one.
-fn load_snapshot(snapshots: &Snapshots, stored: Option<&AppliedTo>, purged: u64) -> io::Result<(Current, Loaded)> {
+fn load_snapshot(
+    snapshots: &Snapshots,
+    stored: Option<&AppliedPosition>,
+    purged: u64,
+) -> io::Result<(Current, Loaded)> {
     let continues = |head: &SnapshotHead| head.applied.position.map_or(0, |at| at.index) >= purged;
     let is_needed = |head: &SnapshotHead| stored.is_none_or(|stored| is_newer(&head.applied, stored));
 
@@ -248,7 +252,7 @@ fn load_snapshot(snapshots: &Snapshots, stored: Option<&AppliedTo>, purged: u64)
 }
 
 /// Returns whether a snapshot is newer than the stored state.
-fn is_newer(snapshot: &AppliedTo, stored: &AppliedTo) -> bool {
+fn is_newer(snapshot: &AppliedPosition, stored: &AppliedPosition) -> bool {
     snapshot.position > stored.position && !broken(Rule::Stored)
 }
 

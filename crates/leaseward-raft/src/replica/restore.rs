@@ -25,7 +25,7 @@ use crate::replica::error::StartError;
 use crate::storage::cluster_id::ClusterId;
 use crate::storage::identity::DataDir;
 use crate::storage::snapshot::{SnapshotError, Snapshots};
-use crate::storage::store::AppliedTo;
+use crate::storage::store::AppliedPosition;
 use crate::stored::{LogPosition, Membership, StoredMembership};
 use crate::types::{NodeId, NodeInfo, VotingEligibility};
 
@@ -83,7 +83,7 @@ fn write_start(data: &mut DataDir, cluster: ClusterId, state: &State) -> Result<
     let membership =
         Membership { voters: vec![BTreeSet::from([FIRST])], nodes: BTreeMap::from([(FIRST, placeholder)]) };
     let applied =
-        AppliedTo { position: Some(position), membership: StoredMembership { at: Some(position), membership } };
+        AppliedPosition { position: Some(position), membership: StoredMembership { at: Some(position), membership } };
 
     snapshots.write(state, &applied).map_err(|error| match error {
         SnapshotError::Io(error) => io(error),

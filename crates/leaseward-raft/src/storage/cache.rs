@@ -19,7 +19,7 @@ use crate::limits::STORE_KEY_BYTES_MAX;
 use crate::storage::sled_files;
 use crate::storage::sled_store::SledStore;
 use crate::storage::snapshot::Snapshots;
-use crate::storage::store::{AppliedTo, Change, NextWrite, StateStore, Unusable};
+use crate::storage::store::{AppliedPosition, Change, NextWrite, StateStore, Unusable};
 
 /// Returns the size of a state's keys and their history.
 pub(crate) fn key_bytes(state: &State) -> u64 {
@@ -124,12 +124,12 @@ impl Cache {
 }
 
 impl StateStore for CacheWriter {
-    fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable> {
+    fn load(&mut self) -> Result<Option<(AppliedPosition, Vec<(RecordKey, Record)>)>, Unusable> {
         self.0.store().as_mut().map_or(Ok(None), SledStore::load)
     }
 
-    fn peek_applied(&self) -> Option<AppliedTo> {
-        self.0.store().as_ref().map_or_else(|| Some(AppliedTo::default()), SledStore::peek_applied)
+    fn peek_applied(&self) -> Option<AppliedPosition> {
+        self.0.store().as_ref().map_or_else(|| Some(AppliedPosition::default()), SledStore::peek_applied)
     }
 
     fn next_write(&mut self, key_bytes: u64) -> NextWrite {
@@ -153,22 +153,26 @@ impl StateStore for CacheWriter {
         }
     }
 
-    fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable> {
+    fn write(&mut self, changes: &[Change], applied: &AppliedPosition) -> Result<(), Unusable> {
         self.0.write_with(|store| store.write(changes, applied))
     }
 
-    fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable> {
+    fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedPosition) -> Result<(), Unusable> {
         self.0.write_with(|store| store.replace(records, applied))
     }
 
-    fn write_from(&mut self, changes: &mut dyn Iterator<Item = Change>, applied: &AppliedTo) -> Result<(), Unusable> {
+    fn write_from(
+        &mut self,
+        changes: &mut dyn Iterator<Item = Change>,
+        applied: &AppliedPosition,
+    ) -> Result<(), Unusable> {
         self.0.write_with(|store| store.write_from(changes, applied))
     }
 
     fn replace_from(
         &mut self,
         records: &mut dyn Iterator<Item = (RecordKey, Record)>,
-        applied: &AppliedTo,
+        applied: &AppliedPosition,
     ) -> Result<(), Unusable> {
         self.0.write_with(|store| store.replace_from(records, applied))
     }
@@ -183,8 +187,8 @@ mod tests {
     use super::*;
     use crate::stored::LogPosition;
 
-    fn at(index: u64) -> AppliedTo {
-        AppliedTo { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedTo::default() }
+    fn at(index: u64) -> AppliedPosition {
+        AppliedPosition { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedPosition::default() }
     }
 
     /// Returns a filled store beside two snapshots, with the paths of those.

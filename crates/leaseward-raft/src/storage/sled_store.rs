@@ -31,7 +31,7 @@ use crate::limits::{
 };
 use crate::runtime::background;
 use crate::storage::sled_files::{self, RewritePolicy, remove_partial_snapshots, set_aside};
-use crate::storage::store::{AppliedTo, Change, StateStore, Unusable};
+use crate::storage::store::{AppliedPosition, Change, StateStore, Unusable};
 
 const STORED: Kind = Kind { name: "state record", code: 0x20, version: 1, max: STORED_BYTES_MAX };
 const APPLIED: Kind = Kind { name: "applied marker", code: 0x21, version: 2, max: STORED_BYTES_MAX };
@@ -114,7 +114,7 @@ impl Changes {
     }
 
     /// Sets the applied marker.
-    fn mark(&mut self, applied: &AppliedTo) {
+    fn mark(&mut self, applied: &AppliedPosition) {
         self.batch.insert(APPLIED_KEY, codec::seal(APPLIED, &codec::encode(&(applied, self.sum.hash))));
     }
 }
@@ -178,7 +178,7 @@ impl SledStore {
     }
 
     /// Returns the applied marker, with the checksum of the records.
-    fn marker(&self) -> Result<Option<(AppliedTo, Checksum)>, Unusable> {
+    fn marker(&self) -> Result<Option<(AppliedPosition, Checksum)>, Unusable> {
         let Some(marker) = self.db().get(APPLIED_KEY).map_err(|error| Unusable(error.to_string()))? else {
             return Ok(None);
         };
@@ -416,7 +416,7 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
 }
 
 /// Everything that a store holds, as of an entry.
-type Loaded = Option<(AppliedTo, Vec<(RecordKey, Record)>)>;
+type Loaded = Option<(AppliedPosition, Vec<(RecordKey, Record)>)>;
 
 impl SledStore {
     /// Starts with an empty database, and keeps the damaged one for inspection.
@@ -484,7 +484,7 @@ impl SledStore {
 }
 
 impl StateStore for SledStore {
-    fn peek_applied(&self) -> Option<AppliedTo> {
+    fn peek_applied(&self) -> Option<AppliedPosition> {
         let marker = catch_unwind(AssertUnwindSafe(|| self.marker())).ok()?.ok()?;
         Some(marker.map(|(applied, _)| applied).unwrap_or_default())
     }
@@ -501,11 +501,15 @@ impl StateStore for SledStore {
         Err(reason)
     }
 
-    fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable> {
+    fn write(&mut self, changes: &[Change], applied: &AppliedPosition) -> Result<(), Unusable> {
         self.write_from(&mut changes.iter().cloned(), applied)
     }
 
-    fn write_from(&mut self, changes: &mut dyn Iterator<Item = Change>, applied: &AppliedTo) -> Result<(), Unusable> {
+    fn write_from(
+        &mut self,
+        changes: &mut dyn Iterator<Item = Change>,
+        applied: &AppliedPosition,
+    ) -> Result<(), Unusable> {
         let mut sum = match self.sum.take() {
             Some(sum) => sum,
             None => self.marker()?.map_or_else(Checksum::default, |(_, sum)| sum),
@@ -536,14 +540,14 @@ impl StateStore for SledStore {
         self.shrink()
     }
 
-    fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable> {
+    fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedPosition) -> Result<(), Unusable> {
         self.replace_from(&mut records.iter().cloned(), applied)
     }
 
     fn replace_from(
         &mut self,
         records: &mut dyn Iterator<Item = (RecordKey, Record)>,
-        applied: &AppliedTo,
+        applied: &AppliedPosition,
     ) -> Result<(), Unusable> {
         // Without the marker the store counts as empty, so a crash here exposes no partial state.
         self.exclusive(|db| db.remove(APPLIED_KEY))?;

@@ -23,7 +23,7 @@ use tracing::warn;
 use crate::codec::{self, CodecError, ENVELOPE_BYTES, Kind};
 use crate::limits::{SNAPSHOT_SYNC_BYTES, SNAPSHOTS_KEPT, STATE_RECORD_BYTES_MAX};
 use crate::runtime::disk::sync_names;
-use crate::storage::store::AppliedTo;
+use crate::storage::store::AppliedPosition;
 
 pub use crate::types::SnapshotFile;
 
@@ -47,7 +47,7 @@ pub struct SnapshotHead {
     /// The cluster it belongs to.
     pub cluster: u128,
     /// How far the log is applied in it.
-    pub applied: AppliedTo,
+    pub applied: AppliedPosition,
     /// How many records follow.
     pub records: u64,
 }
@@ -125,7 +125,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// [`SnapshotError::Io`]. The older snapshots then remain, and the partial file is deleted.
-    pub fn write(&self, state: &State, applied: &AppliedTo) -> Result<SnapshotFile, SnapshotError> {
+    pub fn write(&self, state: &State, applied: &AppliedPosition) -> Result<SnapshotFile, SnapshotError> {
         let written = self.write_file(state, applied);
         if written.is_err() {
             self.remove_partial().ok();
@@ -133,7 +133,7 @@ impl Snapshots {
         written
     }
 
-    fn write_file(&self, state: &State, applied: &AppliedTo) -> Result<SnapshotFile, SnapshotError> {
+    fn write_file(&self, state: &State, applied: &AppliedPosition) -> Result<SnapshotFile, SnapshotError> {
         let temporary = self.temporary();
         let file = File::create(&temporary)?;
         let mut out = BufWriter::with_capacity(1 << 20, file);
@@ -163,7 +163,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// An I/O error.
-    pub fn adopt(&self, temporary: &Path, applied: &AppliedTo) -> io::Result<SnapshotFile> {
+    pub fn adopt(&self, temporary: &Path, applied: &AppliedPosition) -> io::Result<SnapshotFile> {
         let (term, index) = applied.position.map_or((0, 0), |position| (position.term, position.index));
         let path = self.dir.join(format!("snapshot-{index:020}-{term:020}.lws"));
         fs::rename(temporary, &path)?;
@@ -400,7 +400,10 @@ mod tests {
     #[test]
     fn a_snapshot_whose_name_is_not_durable_is_not_found() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |index| AppliedTo { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedTo::default() };
+        let at = |index| AppliedPosition {
+            position: Some(LogPosition { term: 1, node: 1, index }),
+            ..AppliedPosition::default()
+        };
         let newest = |snapshots: &Snapshots| {
             let newest_head = snapshots.newest_head().unwrap();
             newest_head.and_then(|(_, head)| head.applied.position).map(|position| position.index)

@@ -25,7 +25,7 @@ use crate::limits::{
 };
 use crate::runtime::background;
 use crate::storage::cache::key_bytes;
-use crate::storage::store::{AppliedTo, Change, NextWrite, StateStore};
+use crate::storage::store::{AppliedPosition, Change, NextWrite, StateStore};
 
 /// The handle of the writing thread. When it is dropped, the thread makes a last write and ends.
 pub(crate) struct StoreWriter(Arc<Shared>);
@@ -46,7 +46,7 @@ struct Inbox {
 /// The newest state, and how it differs from the stored one.
 struct Pending {
     state: Arc<State>,
-    applied: AppliedTo,
+    applied: AppliedPosition,
     dirty: Dirty,
     /// The bytes of keys and values that were written during the wait.
     key_bytes: u64,
@@ -86,7 +86,7 @@ impl StoreWriter {
 
     /// Schedules a write of `state`. `touched` has the keys that changed since the last call; `None` replaces
     /// everything.
-    pub(crate) fn update(&self, state: Arc<State>, applied: AppliedTo, touched: Option<Vec<RecordKey>>) {
+    pub(crate) fn update(&self, state: Arc<State>, applied: AppliedPosition, touched: Option<Vec<RecordKey>>) {
         let mut inbox = self.0.lock();
         if inbox.pending.is_none() || touched.is_none() {
             self.0.filled.notify_one();
@@ -142,7 +142,12 @@ impl Shared {
 }
 
 impl Pending {
-    fn merge(older: Option<Self>, state: Arc<State>, applied: AppliedTo, touched: Option<Vec<RecordKey>>) -> Self {
+    fn merge(
+        older: Option<Self>,
+        state: Arc<State>,
+        applied: AppliedPosition,
+        touched: Option<Vec<RecordKey>>,
+    ) -> Self {
         let mut touches = older.as_ref().map_or(0, |older| older.touches) + touched.as_ref().map_or(0, Vec::len);
         let key_bytes = older.as_ref().filter(|older| matches!(older.dirty, Dirty::Keys(_))).map_or(0, |older| {
             let written = state.kv().history(older.state.kv().revision() + 1).into_iter().flatten();
@@ -278,7 +283,8 @@ mod tests {
     #[test]
     fn the_delay_grows_with_distinct_changes_unless_credentials_changed() {
         let delay = |updates: &[Option<Vec<RecordKey>>]| {
-            let merge = |older, touched| Some(Pending::merge(older, Arc::default(), AppliedTo::default(), touched));
+            let merge =
+                |older, touched| Some(Pending::merge(older, Arc::default(), AppliedPosition::default(), touched));
             updates.iter().cloned().fold(None, merge).unwrap().delay()
         };
         let many = || Some(sessions(STORE_BACKLOG_RECORDS_MAX + 1));
@@ -291,7 +297,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn heavy_load_postpones_the_write_until_it_ends_or_credentials_change() {
-        let merge = |older, touched| Pending::merge(older, Arc::default(), AppliedTo::default(), Some(touched));
+        let merge = |older, touched| Pending::merge(older, Arc::default(), AppliedPosition::default(), Some(touched));
         let mut pending = merge(None, Vec::new());
         for (touched, is_due) in [(STORE_BACKLOG_RECORDS_MAX, false), (100, true)] {
             for _ in 0..20 {
@@ -311,11 +317,11 @@ mod tests {
     fn an_outdated_store_frees_its_state_and_is_replaced_whole() {
         let (mut store, mut state) = (crate::storage::store::MemoryStore::default(), State::empty(Generation(0)));
         apply(&mut state, open());
-        store.replace_from(&mut state.records(), &AppliedTo::default()).unwrap();
+        store.replace_from(&mut state.records(), &AppliedPosition::default()).unwrap();
         let stored = Arc::new(state.clone());
         let (writer, thread) = StoreWriter::start(Box::new(store.clone()), Arc::clone(&stored));
         apply(&mut state, Command::EndSession { session: SessionId(1) });
-        let update = |touched| writer.update(Arc::new(state.clone()), AppliedTo::default(), Some(touched));
+        let update = |touched| writer.update(Arc::new(state.clone()), AppliedPosition::default(), Some(touched));
         (0..2).for_each(|_| update(sessions(5 * STORE_BACKLOG_RECORDS_MAX)));
 
         let began = Instant::now();
@@ -337,7 +343,7 @@ mod tests {
             let put = Put { key: "key".into(), value: vec![number; 1 << 20].into(), ..Put::default() };
             apply(&mut state, KvCommand::Txn(Op::Put(put).into()).into());
             let touched = Some(Vec::from_iter(state.take_touched()));
-            pending = Some(Pending::merge(pending, Arc::new(state.clone()), AppliedTo::default(), touched));
+            pending = Some(Pending::merge(pending, Arc::new(state.clone()), AppliedPosition::default(), touched));
         }
         assert!(pending.as_ref().unwrap().delay() > Duration::from_secs(5));
         let mut target = Target {
@@ -368,7 +374,7 @@ mod tests {
                 apply(&mut state, command);
                 let touched = Vec::from_iter(state.take_touched());
                 let touched = if is_tracked { touched } else { sessions(STORE_BACKLOG_RECORDS_MAX + 1) };
-                writer.update(Arc::new(state.clone()), AppliedTo::default(), Some(touched));
+                writer.update(Arc::new(state.clone()), AppliedPosition::default(), Some(touched));
             }
             drop(writer);
             thread.unwrap().join().unwrap();

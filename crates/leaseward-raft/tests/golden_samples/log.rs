@@ -27,8 +27,8 @@ pub(crate) fn stored_membership() -> StoredMembership {
     StoredMembership { at: Some(position()), membership: membership() }
 }
 
-pub(crate) fn applied_to() -> AppliedTo {
-    AppliedTo { position: Some(position()), membership: stored_membership() }
+pub(crate) fn applied_to() -> AppliedPosition {
+    AppliedPosition { position: Some(position()), membership: stored_membership() }
 }
 
 pub(crate) fn payloads() -> Vec<Payload> {

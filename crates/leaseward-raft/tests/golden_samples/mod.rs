@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) use access::*;
-use leaseward_raft::storage::store::AppliedTo;
+use leaseward_raft::storage::store::AppliedPosition;
 use leaseward_raft::stored::{Entry, LogPosition, Membership, Payload, StoredMembership, Vote};
 use leaseward_raft::{NodeInfo, VotingEligibility};
 use leaseward_state::access::Access;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_raft::storage::snapshot::{SnapshotError, Snapshots};
-use leaseward_raft::storage::store::AppliedTo;
+use leaseward_raft::storage::store::AppliedPosition;
 use leaseward_raft::stored::LogPosition;
 use leaseward_state::lease::{Lease, LeaseState, Waiter};
 use leaseward_state::limits::{META_BYTES_MAX, WAITERS_MAX};
@@ -30,8 +30,8 @@ fn state(entries: u64) -> State {
     state
 }
 
-fn applied(index: u64) -> AppliedTo {
-    AppliedTo { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedTo::default() }
+fn applied(index: u64) -> AppliedPosition {
+    AppliedPosition { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedPosition::default() }
 }
 
 fn newest(dir: &Path) -> Option<u64> {

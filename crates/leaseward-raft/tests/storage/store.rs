@@ -9,7 +9,7 @@ use std::time::Duration;
 use leaseward_raft::codec::encoded_len;
 use leaseward_raft::limits::STORE_BATCH_RECORDS;
 use leaseward_raft::storage::sled_store::SledStore;
-use leaseward_raft::storage::store::{AppliedTo, Change, MemoryStore, StateStore};
+use leaseward_raft::storage::store::{AppliedPosition, Change, MemoryStore, StateStore};
 use leaseward_raft::stored::LogPosition;
 use leaseward_state::lease::{Lease, LeaseState, Waiter};
 use leaseward_state::record::{Record, RecordKey, StoredReply};
@@ -21,8 +21,8 @@ use rand::{Rng, SeedableRng};
 
 type Model = BTreeMap<RecordKey, Record>;
 
-fn applied(index: u64) -> AppliedTo {
-    AppliedTo { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedTo::default() }
+fn applied(index: u64) -> AppliedPosition {
+    AppliedPosition { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedPosition::default() }
 }
 
 fn lease(waiters: usize) -> Record {

@@ -8,7 +8,7 @@ use leaseward_raft::consensus::state_machine::StateMachine;
 use leaseward_raft::runtime::disk::{Disk, RealDisk};
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::storage::snapshot::Snapshots;
-use leaseward_raft::storage::store::{AppliedTo, MemoryStore, StateStore};
+use leaseward_raft::storage::store::{AppliedPosition, MemoryStore, StateStore};
 use leaseward_raft::storage::wal::{Wal, WalIdentity, Writer};
 use leaseward_raft::stored::LogPosition;
 use leaseward_raft::types::TypeConfig;
@@ -37,7 +37,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         };
         let snapshots = Snapshots::open(&dir.path().join("snapshots"), 1).expect("a directory");
         let (machine, _, _) =
-            StateMachine::new(State::empty(Generation(0)), AppliedTo::default(), snapshots, None, store);
+            StateMachine::new(State::empty(Generation(0)), AppliedPosition::default(), snapshots, None, store);
         Ok((dir, LogStore::new(writer, recovered), machine))
     }
 }
