@@ -45,7 +45,7 @@ pub use model::{DatabaseModel, ModelRoute};
 pub use schema::SCHEMA_VERSION;
 pub use snapshot::PIECE_BYTES;
 pub use survey::survey;
-pub use tables::{BULK_WITHIN, Tables, set_attempt_timeout};
+pub use tables::{BULK_WITHIN, Tables};
 pub use target::complete_url;
 #[cfg(feature = "fuzzing")]
 pub use target::fuzzing::{fuzz_connection_string, fuzz_database_certificate, fuzz_host_names, fuzz_pgpass};

@@ -72,7 +72,7 @@ pub(crate) fn number(row: &Row, name: &str) -> Result<u64, DatabaseError> {
 pub struct Tables {
     pub(crate) database: Database,
     pub(crate) time_limit: Duration,
-    /// See [`set_attempt_timeout`].
+    /// See [`Self::set_attempt_timeout`].
     is_retried: bool,
     idle: Option<(Connection, Instant)>,
 }
@@ -87,13 +87,13 @@ struct Connection {
     driver: AbortOnDropHandle<Option<DatabaseError>>,
 }
 
-/// Sets the timeout of statements, for a caller that retries. It is also the default timeout of a new connection, which
-/// then leaves a slow name lookup to the next attempt.
-pub fn set_attempt_timeout(tables: &mut Tables, time_limit: Duration) {
-    (tables.time_limit, tables.is_retried) = (time_limit, true);
-}
-
 impl Tables {
+    /// Sets the timeout of statements, for a caller that retries. It is also the default timeout of a new connection,
+    /// which then leaves a slow name lookup to the next attempt.
+    pub fn set_attempt_timeout(&mut self, time_limit: Duration) {
+        (self.time_limit, self.is_retried) = (time_limit, true);
+    }
+
     /// Returns the tables of a database. `time_limit` is the timeout of each statement.
     #[must_use]
     pub fn new(database: Database, time_limit: Duration) -> Self {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_postgres::{DatabaseError, Leadership, SCHEMA_VERSION, Tables, is_head_locked, set_attempt_timeout};
+use leaseward_postgres::{DatabaseError, Leadership, SCHEMA_VERSION, Tables, is_head_locked};
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
@@ -99,7 +99,7 @@ async fn follow(
     let mut one_way_since = None;
 
     loop {
-        set_attempt_timeout(tables, log.statement_timeout(1));
+        tables.set_attempt_timeout(log.statement_timeout(1));
         let polled_at = Instant::now();
         let head = catch_up(log, tables, 0).await?;
         let since = match observed {
@@ -133,7 +133,7 @@ async fn follow(
         let is_overdue = polled_at >= since + beat(timing) + log.statement_timeout(1);
         if voters.contains(&own_id) && (replaces_live_leader || is_due && !is_head_locked(tables, is_overdue).await?) {
             // The takeover waits behind a live leader's commit.
-            set_attempt_timeout(tables, log.statement_timeout(1 + u32::from(replaces_live_leader)));
+            tables.set_attempt_timeout(log.statement_timeout(1 + u32::from(replaces_live_leader)));
             log.invited.send_if_modified(|term| term.take().is_some());
             if let Some(leadership) = tables.take_over(&head, own_id, replaces_live_leader).await? {
                 if head.is_promoted {

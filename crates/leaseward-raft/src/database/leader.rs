@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use leaseward_os::TaskSet;
-use leaseward_postgres::{DatabaseError, Leadership, Tables, set_attempt_timeout};
+use leaseward_postgres::{DatabaseError, Leadership, Tables};
 use leaseward_state::Term;
 use leaseward_state::propose::NotCommitted;
 use openraft::ServerState;
@@ -59,7 +59,7 @@ pub(super) async fn lead(
 
     let (queue, jobs) = mpsc::unbounded_channel();
     // A statement that lost against the takeover holds the row until it has committed too.
-    set_attempt_timeout(tables, log.statement_timeout(2));
+    tables.set_attempt_timeout(log.statement_timeout(2));
     let mut leader = Leader { log, tables, leadership, last, jobs, deferred: VecDeque::new(), waiting: Vec::new() };
     if leader.append(Payload::Blank).await?.is_none() {
         return Ok(());
@@ -85,7 +85,7 @@ impl Leader<'_> {
     async fn serve(&mut self) -> Result<(), DatabaseError> {
         let mut was_slow = false;
         loop {
-            set_attempt_timeout(self.tables, self.log.statement_timeout(1));
+            self.tables.set_attempt_timeout(self.log.statement_timeout(1));
             let due = Instant::now() + beat(self.log.node.settings.timing);
             let (mut write, mut is_urgent) = (None, false);
             // Collect callers until a write arrives, an urgent caller is waiting, or the next beat is due.

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables, keep_addresses_in, set_attempt_timeout};
+use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables, keep_addresses_in};
 use leaseward_state::{Code, Generation, State};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -122,7 +122,7 @@ pub(crate) async fn attach(
 
     // The node also starts during an outage: its agent has servers to adopt.
     let mut temporary_tables = Tables::new(database.clone(), BULK_WITHIN);
-    set_attempt_timeout(&mut temporary_tables, query_timeout(settings.timing));
+    temporary_tables.set_attempt_timeout(query_timeout(settings.timing));
     let head = temporary_tables.head().await.ok().flatten();
     let is_later = |head: &Head| {
         ClusterId::of(own.cluster).meets(ClusterId::of(head.leadership.cluster)) == ClusterRelation::Later
