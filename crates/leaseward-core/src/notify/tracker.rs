@@ -39,13 +39,13 @@ pub(super) struct Round<'a> {
 /// What the leader has seen in its term, by the identity of the problem.
 #[derive(Default)]
 pub(super) struct Tracker {
-    watched: BTreeMap<String, Watched>,
+    watched: BTreeMap<String, TrackedProblem>,
     /// The problems that ended lately: how long each must stay away next time, and for how much longer that applies.
     ended: BTreeMap<String, (Duration, Duration)>,
 }
 
 #[derive(Default)]
-struct Watched {
+struct TrackedProblem {
     since: Option<UnixMillis>,
     /// The total length of the rounds that found the problem.
     lasted: Duration,
@@ -126,7 +126,7 @@ impl Tracker {
     }
 }
 
-impl Watched {
+impl TrackedProblem {
     /// Handles a problem that this round found.
     fn observe(
         &mut self,

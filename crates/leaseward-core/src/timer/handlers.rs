@@ -36,7 +36,7 @@ struct Registration {
 }
 
 /// A running worker. It stops when its last [`TimerHandle`] is dropped.
-struct Running {
+struct RunningWorker {
     registered: watch::Sender<BTreeMap<TimerName, Registration>>,
     task: JoinHandle<()>,
     stop: DropGuard,
@@ -44,10 +44,10 @@ struct Running {
 
 /// The workers of a cluster handle, by TTL.
 #[derive(Clone, Default)]
-pub(crate) struct Workers(Arc<Mutex<BTreeMap<Duration, Weak<Running>>>>);
+pub(crate) struct Workers(Arc<Mutex<BTreeMap<Duration, Weak<RunningWorker>>>>);
 
 impl Workers {
-    fn get(&self, client: &Client, name: String, ttl: Duration) -> Arc<Running> {
+    fn get(&self, client: &Client, name: String, ttl: Duration) -> Arc<RunningWorker> {
         let mut workers = self.0.lock().expect("lock is not poisoned");
         if let Some(running) = workers.get(&ttl).and_then(Weak::upgrade) {
             return running;
@@ -61,7 +61,7 @@ impl Workers {
             executor.run(&client, &stopped).await;
             drop(guard);
         });
-        let running = Arc::new(Running { registered, task, stop: stop.drop_guard() });
+        let running = Arc::new(RunningWorker { registered, task, stop: stop.drop_guard() });
         workers.insert(ttl, Arc::downgrade(&running));
         running
     }
@@ -90,7 +90,7 @@ impl Workers {
 pub struct TimerHandle {
     timer: TimerName,
     registration: Registration,
-    worker: Arc<Running>,
+    worker: Arc<RunningWorker>,
 }
 
 impl std::fmt::Debug for TimerHandle {
@@ -105,7 +105,7 @@ impl TimerHandle {
     pub async fn stop(self) {
         let (attempts, worker) = (self.registration.attempts.clone(), Arc::clone(&self.worker));
         drop(self);
-        if let Some(Running { task, stop, .. }) = Arc::into_inner(worker) {
+        if let Some(RunningWorker { task, stop, .. }) = Arc::into_inner(worker) {
             drop(stop);
             task.await.ok();
         }
@@ -126,14 +126,14 @@ struct Handlers {
     ttl: Duration,
     host: HostRuntime,
     registered: watch::Receiver<BTreeMap<TimerName, Registration>>,
-    blocked: watch::Sender<Blocked>,
+    blocked: watch::Sender<RunBlocker>,
     /// The timers of the last committed offer.
     offered: watch::Sender<BTreeSet<TimerName>>,
 }
 
 /// What keeps a program from taking runs.
 #[derive(Default)]
-struct Blocked {
+struct RunBlocker {
     is_runtime_hung: bool,
     /// The timers whose handlers have outlived their attempts.
     timers: BTreeSet<TimerName>,

@@ -31,7 +31,7 @@ pub(super) struct FetchedVersion {
 
 /// The newest result, kept until the program takes it.
 #[derive(Default)]
-struct Latest {
+struct LatestResult {
     arrived: Option<FetchedVersion>,
     /// Why the cluster rejects this client.
     refused: Option<Error>,
@@ -39,14 +39,14 @@ struct Latest {
 
 /// Fetches new versions until dropped.
 pub(super) struct Prefetcher {
-    latest: watch::Sender<Latest>,
+    latest: watch::Sender<LatestResult>,
     closing: CancellationToken,
     _task: AbortOnDropHandle<Option<()>>,
 }
 
 impl Prefetcher {
     pub(super) fn start(follow: FileFollower, closing: CancellationToken) -> Self {
-        let latest = watch::Sender::new(Latest::default());
+        let latest = watch::Sender::new(LatestResult::default());
         let fetching = closing.clone().run_until_cancelled_owned(prefetch(follow, latest.clone()));
         Self { _task: AbortOnDropHandle::new(spawn(fetching)), closing, latest }
     }
@@ -58,21 +58,21 @@ impl Prefetcher {
     pub(super) async fn next(&self) -> Result<FetchedVersion> {
         let mut updates = self.latest.subscribe();
         loop {
-            let mut taken = Latest::default();
+            let mut taken = LatestResult::default();
             self.latest.send_if_modified(|latest| {
                 taken = std::mem::take(latest);
                 false
             });
             match taken {
-                Latest { arrived: Some(arrived), .. } => return Ok(arrived),
-                Latest { refused: Some(error), .. } => return Err(error),
+                LatestResult { arrived: Some(arrived), .. } => return Ok(arrived),
+                LatestResult { refused: Some(error), .. } => return Err(error),
                 _ => self.closing.run_until_cancelled(updates.changed()).await.ok_or_else(Error::shut_down)?.ok(),
             };
         }
     }
 }
 
-async fn prefetch(mut follow: FileFollower, publish: watch::Sender<Latest>) {
+async fn prefetch(mut follow: FileFollower, publish: watch::Sender<LatestResult>) {
     let mut backoff = Backoff::new(CONFIG_RETRY.0, CONFIG_RETRY.1);
     loop {
         let view = match follow.next_view().await {
@@ -84,11 +84,11 @@ async fn prefetch(mut follow: FileFollower, publish: watch::Sender<Latest>) {
             }
         };
 
-        publish.send_replace(Latest::default());
+        publish.send_replace(LatestResult::default());
         match fetch(&mut follow, &view).await {
             Ok(arrived) => {
                 follow.done(&view);
-                publish.send_replace(Latest { arrived, refused: None });
+                publish.send_replace(LatestResult { arrived, refused: None });
                 backoff.reset();
             }
             Err(error) => {

@@ -21,7 +21,7 @@ use crate::timer::{millis, run_id};
 
 /// What the agent saw of a command's end.
 #[derive(Default)]
-struct Seen {
+struct CommandEnd {
     /// The exit status, if the agent has the proof that every process is gone.
     exit: Option<Exit>,
     /// Why the agent stopped the command.
@@ -42,15 +42,15 @@ pub(super) async fn run(commands: Commands, assignment: Assignment) -> Ending {
         }
     };
 
-    let seen = match &command {
+    let end = match &command {
         Some(command) => supervise(&assignment, command, started, &commands.exiting).await,
-        None => Some(Seen::default()),
+        None => Some(CommandEnd::default()),
     };
-    let Some(seen) = seen else { return Ending::Detached };
+    let Some(end) = end else { return Ending::Detached };
 
     let recorded = job.exit().await;
     let duration = recorded.map_or_else(BootInstant::now, |record| record.at).saturating_since(started);
-    let (outcome, exit) = conclude(&seen, recorded, duration >= assignment.timeout());
+    let (outcome, exit) = conclude(&end, recorded, duration >= assignment.timeout());
     Ending::Ended(AttemptResult { outcome, exit, duration_ms: Some(millis(duration)), output: job.output().await })
 }
 
@@ -105,7 +105,7 @@ async fn supervise(
     command: &Guarded,
     started: BootInstant,
     exiting: &CancellationToken,
-) -> Option<Seen> {
+) -> Option<CommandEnd> {
     // A worker that stops interrupts its commands, unless its agent exits.
     let worker_stopping = &assignment.stopping;
     let assignment = &Assignment { stopping: CancellationToken::new(), ..assignment.clone() };
@@ -151,16 +151,16 @@ async fn supervise(
         () = detach => return None,
         proof = async { tokio::join!(interrupt, extend, stop); command.wait().await } => proof,
     };
-    Some(Seen { exit: proof.ok().map(|proof| proof.exit), stopped })
+    Some(CommandEnd { exit: proof.ok().map(|proof| proof.exit), stopped })
 }
 
 /// Returns the outcome and the exit status from what the agent saw and what the shim recorded.
-fn conclude(seen: &Seen, recorded: Option<JobExit>, is_overdue: bool) -> (Outcome, Option<Exit>) {
-    let Some(exit) = recorded.map(|record| record.exit).or(seen.exit) else { return (Outcome::Lost, None) };
+fn conclude(end: &CommandEnd, recorded: Option<JobExit>, is_overdue: bool) -> (Outcome, Option<Exit>) {
+    let Some(exit) = recorded.map(|record| record.exit).or(end.exit) else { return (Outcome::Lost, None) };
     // A command that was told to stop may exit with 0 without having done its work. An earlier agent may have told it,
     // or the shim itself.
     let was_stopped = recorded.is_some_and(|record| record.was_stopped);
-    let outcome = seen.stopped.unwrap_or(match exit {
+    let outcome = end.stopped.unwrap_or(match exit {
         _ if was_stopped && is_overdue => Outcome::TimedOut,
         _ if was_stopped => Outcome::Interrupted,
         Exit::Code(0) => Outcome::Succeeded,
@@ -178,7 +178,7 @@ mod tests {
     fn command_that_ended_without_an_agent_succeeds_only_if_nothing_stopped_it() {
         let outcome = |code: Option<i32>, was_stopped, is_overdue| {
             let recorded = code.map(|code| JobExit { exit: Exit::Code(code), at: BootInstant(0), was_stopped });
-            conclude(&Seen::default(), recorded, is_overdue).0
+            conclude(&CommandEnd::default(), recorded, is_overdue).0
         };
         assert_eq!(outcome(Some(0), false, true), Outcome::Succeeded);
         assert_eq!(outcome(Some(3), false, false), Outcome::Failed);

@@ -42,12 +42,12 @@ struct Round<'a> {
     wake: UnixMillis,
     assigned: BTreeMap<SessionId, usize>,
     /// Timers that are due together mostly share a schedule, and evaluating a cron expression is most of a step's cost.
-    evaluated: HashMap<Overdue<'a>, Advance>,
+    evaluated: HashMap<OverdueTimer<'a>, Advance>,
 }
 
 /// Everything that decides how a timer advances once it is due.
 #[derive(PartialEq, Eq, Hash)]
-struct Overdue<'a> {
+struct OverdueTimer<'a> {
     schedule: &'a Schedule,
     misfire: Misfire,
     first: UnixMillis,
@@ -62,7 +62,7 @@ struct Advance {
     next: UnixMillis,
 }
 
-impl Overdue<'_> {
+impl OverdueTimer<'_> {
     fn advance(&self, calendar: &Calendar) -> Option<Advance> {
         let &Self { misfire, first, now, .. } = self;
         let due = choose(calendar, misfire, first, now);
@@ -131,7 +131,7 @@ impl Planner {
                 // The random delay does not make a run late.
                 let now = UnixMillis(round.now.0.saturating_sub(round.state.timer_delay_ms(name, timer)));
                 let overdue =
-                    Overdue { schedule: &timer.spec.schedule, misfire: timer.spec.misfire, first: first?, now };
+                    OverdueTimer { schedule: &timer.spec.schedule, misfire: timer.spec.misfire, first: first?, now };
                 let Advance { due, skipped, next } = match round.evaluated.entry(overdue) {
                     hash_map::Entry::Occupied(known) => *known.get(),
                     hash_map::Entry::Vacant(new) => {
