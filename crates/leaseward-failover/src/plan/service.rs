@@ -121,25 +121,14 @@ fn choose_next(state: &State, name: &ServiceName, service: &Service) -> Result<(
     let candidates = state.service_candidates(&service.spec);
     match state.replication(name).filter(|record| record.is_open) {
         Some(round) => promotion::choose_winner(state, name, service, round, &candidates),
-        None => {
-            choose_among(state, Some(name), service, &candidates, |_| None).map(|host| (Duration::ZERO, host.clone()))
-        }
+        None => choose_among(state, name, service, &candidates, |_| None).map(|host| (Duration::ZERO, host.clone())),
     }
-}
-
-/// Returns the best host for an inactive service, among the servers that its spec names. It ignores positions and
-/// companions.
-///
-/// # Errors
-/// Why it has to wait.
-pub fn choose_host<'a>(state: &State, service: &'a Service) -> Result<&'a ServerName, String> {
-    choose_among(state, None, service, &service.spec.candidates, |_| None)
 }
 
 /// Returns the best of the candidates. `outranked` says why a running one cannot win the round, if so.
 fn choose_among<'a>(
     state: &State,
-    name: Option<&ServiceName>,
+    name: &ServiceName,
     service: &Service,
     candidates: &'a [ServerName],
     outranked: impl Fn(&ServerName) -> Option<String>,
@@ -153,7 +142,7 @@ fn choose_among<'a>(
     let home = home.ok_or("no machine has an instance of its candidates")?;
     let is_blocked = |server: &ServerName| service.failures.get(server).is_some_and(|failure| failure.blocked);
     // For a spec that has worked, a blocked server is the last resort.
-    let is_retried = name.is_some_and(|name| service_is_retried(state, name));
+    let is_retried = service_is_retried(state, name);
     let obstacle = |server| match state.ready_host(server) {
         _ if is_blocked(server) && !is_retried => Some(format!("{server} is blocked after a failed deactivate")),
         None if state.server(server).is_some_and(|server| server.assignment().is_some() && !server.is_staying()) => {
@@ -175,7 +164,7 @@ fn choose_among<'a>(
 
     // Among otherwise equal hosts the home comes last: if it is usable here, it is blocked or the service has failed.
     let failures = |server: &ServerName| service.failures.get(server).map_or(0, |failure| failure.count);
-    let fit = |server: &ServerName| name.map(|name| companion_fit(state, name, server));
+    let fit = |server: &ServerName| companion_fit(state, name, server);
     let usable = candidates.iter().filter(|server| obstacle(server).is_none());
     usable
         .min_by_key(|server| {

@@ -61,7 +61,7 @@ pub(super) fn choose_winner(
         None => Some(format!("{server} has not reported its position")),
     };
     let candidates = target(state, service, round).map_or(candidates, std::slice::from_ref);
-    let winner = choose_among(state, Some(name), service, candidates, outranked)?;
+    let winner = choose_among(state, name, service, candidates, outranked)?;
     debug_assert!(round.may_promote(winner, may_miss), "{winner} was chosen, but may not be promoted");
 
     // A last primary that still runs is about to report, and may have writes that reached no replica.
