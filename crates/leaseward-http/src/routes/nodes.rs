@@ -135,7 +135,7 @@ async fn retire(api: &Api, write: &Write, force: bool, removal: MemberChange) ->
 /// Membership is not part of the state, so neither a fence nor a version can guard it.
 async fn change(api: &Api, write: &Write, change: MemberChange) -> Result<StatusCode, Fault> {
     write.without_condition()?;
-    match api.replica.change_members_with(change, api.principal(write), write.credential()).await {
+    match api.replica.change_members(change, api.principal(write), write.credential()).await {
         RpcResponse::Done => Ok(StatusCode::NO_CONTENT),
         RpcResponse::Failed { code, why } => Err(problem::with_code(&code, why).into()),
         other => {

@@ -57,7 +57,7 @@ pub(crate) async fn write_as_admin(replica: &Replica, command: Command) -> Optio
 
 pub(crate) async fn change_members_as_admin(replica: &Replica, change: MemberChange) {
     let (principal, credential) = (Principal::Token(name(ADMIN)), Some(Credential::Token(hash(ADMIN))));
-    timeout(RESPONSE_TIMEOUT, replica.change_members_with(change, principal, credential)).await.ok();
+    timeout(RESPONSE_TIMEOUT, replica.change_members(change, principal, credential)).await.ok();
 }
 
 /// Replaces the token again and again, while this voter leads.

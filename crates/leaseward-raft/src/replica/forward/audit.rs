@@ -26,7 +26,6 @@ impl Replica {
 
     /// Returns the command so that it takes effect only while `credential` permits it. Without a credential, this is
     /// [`Replica::attributed`].
-    #[doc(hidden)]
     #[must_use]
     pub fn authorized(
         &self,
@@ -41,19 +40,12 @@ impl Replica {
     ///
     /// # Errors
     /// [`Refusal::InUse`], which names the servers.
-    #[doc(hidden)]
     pub fn check_removal(&self, change: &MemberChange) -> Result<(), Refusal> {
         self.parts.view.check_removal(change)
     }
 
-    /// Records the request for a membership change, and makes the change.
-    pub async fn change_members_as(&self, change: MemberChange, principal: Principal) -> RpcResponse {
-        self.change_members_with(change, principal, None).await
-    }
-
-    /// Like [`Replica::change_members_as`], unless the credential is no longer valid when the request is recorded.
-    #[doc(hidden)]
-    pub async fn change_members_with(
+    /// Records the request for a membership change, and makes the change, unless the credential is no longer valid.
+    pub async fn change_members(
         &self,
         change: MemberChange,
         principal: Principal,
