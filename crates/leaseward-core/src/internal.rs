@@ -39,7 +39,7 @@ pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};
 pub use crate::timer::leader::run_timers;
 pub use crate::voter::Voter;
 pub use crate::voter::security::{Administrator, JOIN_TOKEN_TTL, finish_init, kept_ca, numbered, retire_certificate};
-pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
+pub use crate::webhook::{DeliveryError, check_webhook, webhook_origin};
 
 /// Backups, and the restore and recovery of a data directory.
 pub mod backup {

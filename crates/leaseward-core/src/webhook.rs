@@ -36,7 +36,7 @@ use crate::limits::{RETRY_AFTER_MAX, WEBHOOK_ADDRESS_TIMEOUT, WEBHOOK_FILE_BYTES
 
 /// Why an attempt at a delivery failed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Undelivered {
+pub struct DeliveryError {
     /// The cause. Every role can read it, so it quotes no secret, URL, argument or response body.
     pub why: String,
     /// Whether the receiver looked at the message, so that it might accept another.
@@ -45,7 +45,7 @@ pub struct Undelivered {
     pub retry_after: Duration,
 }
 
-impl From<String> for Undelivered {
+impl From<String> for DeliveryError {
     fn from(why: String) -> Self {
         Self { why, ..Self::default() }
     }
@@ -187,7 +187,7 @@ fn prepare(spec: &ReceiverSpec, id: &str, body: String) -> Result<Prepared, Stri
 }
 
 /// Succeeds if the response's status is 2xx. Cancel safe.
-pub(crate) async fn post(spec: &Arc<ReceiverSpec>, id: &str, body: String) -> Result<(), Undelivered> {
+pub(crate) async fn post(spec: &Arc<ReceiverSpec>, id: &str, body: String) -> Result<(), DeliveryError> {
     let (spec, id) = (Arc::clone(spec), id.to_owned());
     let Prepared { request, addresses, hop, tunnel, tls } = on_own_thread(move || prepare(&spec, &id, body)).await??;
     let stream = connect(&addresses).await.map_err(|error| format!("cannot connect{hop}: {error}"))?;
@@ -207,7 +207,7 @@ pub(crate) async fn post(spec: &Arc<ReceiverSpec>, id: &str, body: String) -> Re
     classify_status(response.status(), retry_after, wall_millis())
 }
 
-fn classify_status(status: StatusCode, retry_after: Option<&str>, now_ms: u64) -> Result<(), Undelivered> {
+fn classify_status(status: StatusCode, retry_after: Option<&str>, now_ms: u64) -> Result<(), DeliveryError> {
     if status.is_success() {
         return Ok(());
     }
@@ -224,7 +224,7 @@ fn classify_status(status: StatusCode, retry_after: Option<&str>, now_ms: u64) -
     let advice = if status.is_redirection() { "; set `url` to the new location" } else { "" };
     let concerns_every_message =
         status.is_redirection() || matches!(status.as_u16(), 401 | 407 | 408 | 429 | 502..=504);
-    Err(Undelivered {
+    Err(DeliveryError {
         why: format!("the response was {status}{advice}"),
         is_refusal: !concerns_every_message && retry_after.is_none(),
         retry_after: retry_after.unwrap_or_default().min(RETRY_AFTER_MAX),

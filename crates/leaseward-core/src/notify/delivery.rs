@@ -20,7 +20,7 @@ use super::term::Leader;
 use crate::limits::{
     ALERT_RESEND_INTERVAL, DELIVERY_ERROR_INTERVAL, DELIVERY_RETRY_MAX, DELIVERY_RETRY_MIN, REFUSALS_BEFORE_OVERTAKING,
 };
-use crate::webhook::Undelivered;
+use crate::webhook::DeliveryError;
 
 const FIRST_RETRY: Backoff = Backoff::new(DELIVERY_RETRY_MIN, DELIVERY_RETRY_MAX);
 
@@ -83,7 +83,7 @@ impl DeliveryWorker {
     }
 
     /// Tries one of the notifications after `head`, each in turn, and returns whether the receiver accepted it.
-    async fn overtake(&mut self, head: u64, outcome: &mut Result<(), Undelivered>) -> bool {
+    async fn overtake(&mut self, head: u64, outcome: &mut Result<(), DeliveryError>) -> bool {
         let later = {
             let state = self.leader.state();
             let after = |number| delivery_after(&state, &self.name, number);
@@ -108,7 +108,7 @@ impl DeliveryWorker {
     }
 
     /// Commits an attempt's outcome: always for a success or a first failure, and at a limited rate for a new error.
-    async fn record(&mut self, delivery: &Delivery, failure: Option<&Undelivered>) -> Option<()> {
+    async fn record(&mut self, delivery: &Delivery, failure: Option<&DeliveryError>) -> Option<()> {
         let recorded = self.leader.state().receiver(&self.name).and_then(|receiver| receiver.failure.clone());
         let (name, error) = (self.name.clone(), failure.map(|failure| failure.why.clone()));
         let is_recent = self.recorded.is_some_and(|at| at.elapsed() < DELIVERY_ERROR_INTERVAL);
@@ -153,6 +153,6 @@ impl DeliveryWorker {
     }
 }
 
-fn is_refusal(outcome: &Result<(), Undelivered>) -> bool {
+fn is_refusal(outcome: &Result<(), DeliveryError>) -> bool {
     outcome.as_ref().is_err_and(|failure| failure.is_refusal)
 }

@@ -18,18 +18,18 @@ use tokio::time::timeout;
 
 use self::format::Message;
 use crate::webhook::{
-    Undelivered, {self},
+    DeliveryError, {self},
 };
 
 /// Succeeds if the receiver confirms the notification. Cancel safe, although the receiver may already have it.
-pub(crate) async fn deliver(cluster: u128, cluster_name: &str, delivery: &Delivery) -> Result<(), Undelivered> {
+pub(crate) async fn deliver(cluster: u128, cluster_name: &str, delivery: &Delivery) -> Result<(), DeliveryError> {
     let (spec, message) = (&delivery.spec, Message::new(cluster, cluster_name, delivery));
     let body = message.body(spec.format, UnixMillis(wall_millis())).to_string();
     let attempt = async {
         if spec.command.is_empty() {
             return webhook::post(spec, &message.id, body).await;
         }
-        let refusal = |why| Undelivered { why, is_refusal: true, ..Undelivered::default() };
+        let refusal = |why| DeliveryError { why, is_refusal: true, ..DeliveryError::default() };
         match run_piped(spec.command.clone(), message.variables(), (body + "\n").as_bytes()).await {
             Ok((status, _)) if status.success() => Ok(()),
             // Only an administrator sees the result of a sample.

@@ -10,10 +10,10 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use crate::limits::REPORT_RESEND_AFTER;
-use crate::webhook::Undelivered;
+use crate::webhook::DeliveryError;
 
 /// Makes one attempt at a delivery, within the receiver's timeout.
-pub type Sender = Arc<dyn Fn(Delivery) -> BoxedFuture<'static, Result<(), Undelivered>> + Send + Sync>;
+pub type Sender = Arc<dyn Fn(Delivery) -> BoxedFuture<'static, Result<(), DeliveryError>> + Send + Sync>;
 
 /// The leader's context for one term. The methods return `None` if the node stops.
 #[derive(Clone)]
