@@ -72,6 +72,7 @@ impl Key {
 /// A CA with its private key.
 pub struct Signer {
     authority: Authority,
+    /// The private key.
     pub key: Key,
 }
 
@@ -110,6 +111,10 @@ impl Signer {
         Ok(signer)
     }
 
+    /// Pairs a CA with its private key in PEM.
+    ///
+    /// # Errors
+    /// If the key is unreadable, or belongs to another certificate.
     pub fn new(authority: Authority, key: &[u8]) -> Result<Self, TlsError> {
         let key = Key::from_pem(key)?;
         if key_id(&authority.certificate) != Some(sha256(&key.public())) {
