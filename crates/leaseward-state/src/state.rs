@@ -26,7 +26,7 @@ use crate::table::Single;
 use crate::token::{ClusterMillis, Generation, Revision, UnixMillis};
 
 pub use crate::config::set::{ConfigSet, ForgottenSet};
-pub use records::{Touched, estimated_records};
+pub use records::{ChangedKeys, estimated_records};
 pub use replies::expires_more_replies;
 
 /// What an entry did.
@@ -52,7 +52,7 @@ macro_rules! capabilities {
             generation: Generation,
             feature_level: u32,
             compacted: Revision,
-            touched: records::Touched,
+            touched: records::ChangedKeys,
             $(pub(crate) $name: $type,)*
         }
 
@@ -69,7 +69,7 @@ macro_rules! capabilities {
                     generation,
                     feature_level: 0,
                     compacted: Revision(0),
-                    touched: records::Touched::default(),
+                    touched: records::ChangedKeys::default(),
                     $($name: <$type>::default(),)*
                 }
             }
@@ -125,7 +125,7 @@ impl State {
         change: impl FnOnce(&mut Self, &mut Vec<Event>) -> Outcome,
     ) -> Outcome {
         // A clone shares everything but these keys, which grow through a batch.
-        let touched = records::Touched::take(self);
+        let touched = records::ChangedKeys::take(self);
         let before = self.clone();
         let mut new_events = Vec::new();
 

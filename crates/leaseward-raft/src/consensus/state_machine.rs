@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use leaseward_state::command::is_key_traffic;
 use leaseward_state::record::RecordKey;
-use leaseward_state::state::{Touched, expires_more_replies};
+use leaseward_state::state::{ChangedKeys, expires_more_replies};
 use leaseward_state::{Code, Command, Entry, Request, Revision, State, Term};
 use openraft::storage::RaftStateMachine;
 use openraft::{
@@ -232,10 +232,10 @@ fn advance(
     mut digest: StateDigest,
     term: Term,
     batch: Batch,
-) -> (Arc<State>, StateDigest, BatchReplies, Touched) {
+) -> (Arc<State>, StateDigest, BatchReplies, ChangedKeys) {
     let mut state = before.clone();
     let replies = apply_batch(&mut state, term, batch);
-    let touched = Touched::take(&mut state);
+    let touched = ChangedKeys::take(&mut state);
     digest.update(before, &state, &touched.objects);
     (Arc::new(state), digest, replies, touched)
 }

@@ -97,7 +97,7 @@ impl State {
 
     /// Returns the keys of the records that changed since the last call.
     pub fn take_touched(&mut self) -> BTreeSet<RecordKey> {
-        let Touched { mut objects, queued } = Touched::take(self);
+        let ChangedKeys { mut objects, queued } = ChangedKeys::take(self);
         objects.extend(queued);
         objects
     }
@@ -111,14 +111,14 @@ pub fn estimated_records(state: &State) -> usize {
 
 /// The keys of changed records.
 #[derive(Debug, Clone, Default)]
-pub struct Touched {
+pub struct ChangedKeys {
     /// Those of everything but replies and events.
     pub objects: BTreeSet<RecordKey>,
     /// Those of replies and events, which may repeat. They are the majority, and only the state store needs them.
     pub queued: Vec<RecordKey>,
 }
 
-impl Touched {
+impl ChangedKeys {
     /// As [`State::take_touched`], without sorting most of the keys.
     pub fn take(state: &mut State) -> Self {
         let mut touched = std::mem::take(&mut state.touched);
