@@ -55,7 +55,7 @@ pub use tls::{
 pub use transaction::{Change, Condition, Outcome, Transaction, TransactionResult};
 
 pub use crate::apply::model::{ApplyPlan, ApplyProgress, ApplySpecs, CompareSpecs, SpecChange, SpecComparison};
-pub use crate::config::model::rollout::{PinView, Resync, RolloutView, SteerRollout, SteerWord, Unpin};
+pub use crate::config::model::rollout::{PinView, Resync, RolloutCommand, RolloutView, SteerRollout, Unpin};
 pub use crate::config::model::{
     AdoptFiles, BlobName, ChangeFiles, ConfigDiff, ConfigSet, ConfigSetList, ConfigVersion, ConfigVersionList,
     FileChange, FileDiff, FileDiffKind, FileEntry, FileKind, ManifestListing, MemberSync, MemberSyncList, MissingBlobs,
@@ -63,7 +63,7 @@ pub use crate::config::model::{
 };
 pub use crate::config::routes::directory::MemberDirectory;
 pub use crate::config::routes::member_files::MemberFiles;
-pub use crate::config::spec::{DrainWord, DriftWord, LayoutWord, RolloutFile, SetHookFile, SetPolicy};
+pub use crate::config::spec::{DrainMode, DriftMode, LayoutMode, RolloutFile, SetHookFile, SetPolicy};
 pub use crate::kv::model::{
     Base64, KvBatch, KvFinish, KvImport, KvImportedKey, KvImportedLease, KvKey, KvKeyList, KvPut, KvQuota, KvStatus,
     KvWritten,

@@ -3,7 +3,9 @@
 use std::io::{IsTerminal as _, stdin};
 use std::path::{Path, PathBuf};
 
-use leaseward_http::model::{ConfigSet, PinView, Problem, Reason, Resync, SetPolicy, SteerRollout, SteerWord, Unpin};
+use leaseward_http::model::{
+    ConfigSet, PinView, Problem, Reason, Resync, RolloutCommand, SetPolicy, SteerRollout, Unpin,
+};
 use leaseward_state::Code;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_sync::format::secret::Key;
@@ -184,14 +186,14 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
                 })
                 .await;
         }
-        RolloutAction::Halt => SteerWord::Halt,
-        RolloutAction::Resume => SteerWord::Resume,
-        RolloutAction::Abort => SteerWord::Abort,
-        RolloutAction::Finish => SteerWord::Finish,
+        RolloutAction::Halt => RolloutCommand::Halt,
+        RolloutAction::Resume => RolloutCommand::Resume,
+        RolloutAction::Abort => RolloutCommand::Abort,
+        RolloutAction::Finish => RolloutCommand::Finish,
     };
 
     let route = Route::set(set)?.then("rollout");
-    if action == SteerWord::Abort {
+    if action == RolloutCommand::Abort {
         session.confirm(&format!("This aborts the rollout and rolls back {set} on every member."))?;
     }
 
@@ -211,7 +213,7 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
 
     match &config_set.rollout {
         Some(rollout) => note!("✓ {}", rollout_line(rollout)),
-        None if request.action == SteerWord::Abort => {
+        None if request.action == RolloutCommand::Abort => {
             note!("✓ {set} rolled back: v{} is released to all members", config_set.version);
         }
         None => note!("✓ {set} v{} is released to all members", config_set.version),

@@ -28,7 +28,7 @@ pub struct SetPolicy {
     /// The labels that a machine must all have to be a member. Empty: every machine.
     pub members: BTreeMap<String, String>,
     /// How a version is installed on a member's disk.
-    pub layout: LayoutWord,
+    pub layout: LayoutMode,
     /// A hook that validates the complete new version on each member before it goes live. If it fails, the previous
     /// version stays. It sees the new version at the set's own path (as root), or at `{tree}`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -38,7 +38,7 @@ pub struct SetPolicy {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reload: Option<SetHookFile>,
     /// How to handle drift: files that were modified outside Leaseward.
-    pub drift: DriftWord,
+    pub drift: DriftMode,
     /// Interval between drift scans; at least 100ms.
     #[schema(value_type = String, example = "1m")]
     pub scan_each: Duration,
@@ -64,7 +64,7 @@ pub struct SetPolicy {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// When a member leaves its load balancer: `first` until it has a version, `always` for each version.
-    pub drain: DrainWord,
+    pub drain: DrainMode,
     /// The longest wait for connections to close; at most 1h.
     #[schema(value_type = String, example = "30s")]
     pub drain_wait: Duration,
@@ -78,13 +78,14 @@ pub struct SetPolicy {
     /// Whether symlinks may be absolute or leave the set. Members reject a version that breaks the current rule.
     /// Default: `inside`.
     #[serde(skip_serializing_if = "is_inside")]
-    pub(crate) links: Option<LinksWord>,
+    pub(crate) links: Option<LinksMode>,
 }
 
 /// Where a set's symbolic links may lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum LinksWord {
+#[schema(as = LinksWord)]
+pub(crate) enum LinksMode {
     /// Links are relative, and stay in the set.
     Inside,
     /// Links may be absolute, and may leave the set.
@@ -149,8 +150,8 @@ fn server_name<'de, D: Deserializer<'de>>(from: D) -> Result<Option<ServerName>,
 }
 
 // These defaults are not written, because older nodes refuse the keys.
-fn is_inside(links: &Option<LinksWord>) -> bool {
-    *links != Some(LinksWord::Any)
+fn is_inside(links: &Option<LinksMode>) -> bool {
+    *links != Some(LinksMode::Any)
 }
 
 fn is_off(flag: &Option<bool>) -> bool {
@@ -168,7 +169,8 @@ fn hook_timeout() -> Duration {
 /// How a version is installed on a member's disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum LayoutWord {
+#[schema(as = LayoutWord)]
+pub enum LayoutMode {
     /// A complete new directory replaces the old one.
     #[default]
     Tree,
@@ -179,7 +181,8 @@ pub enum LayoutWord {
 /// How to handle drift: files that were modified outside Leaseward.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum DriftWord {
+#[schema(as = DriftWord)]
+pub enum DriftMode {
     /// Report drift, and leave the files until the next version.
     #[default]
     Report,
@@ -192,7 +195,8 @@ pub enum DriftWord {
 /// When a member drains from its load balancer before applying a version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum DrainWord {
+#[schema(as = DrainWord)]
+pub enum DrainMode {
     /// Never.
     #[default]
     Never,
@@ -254,19 +258,19 @@ impl From<&SetSpec> for SetPolicy {
         Self {
             members: spec.members.clone(),
             layout: match spec.layout {
-                Layout::Tree => LayoutWord::Tree,
-                Layout::Files => LayoutWord::Files,
+                Layout::Tree => LayoutMode::Tree,
+                Layout::Files => LayoutMode::Files,
             },
             check: spec.check.as_ref().map(Into::into),
             reload: spec.reload.as_ref().map(Into::into),
             drift: match spec.drift {
-                DriftRule::Report => DriftWord::Report,
-                DriftRule::Repair => DriftWord::Repair,
-                DriftRule::Adopt => DriftWord::Adopt,
+                DriftRule::Report => DriftMode::Report,
+                DriftRule::Repair => DriftMode::Repair,
+                DriftRule::Adopt => DriftMode::Adopt,
             },
             scan_each: Duration::from_millis(spec.scan_each_ms),
             ignore: Links::patterns_in(&spec.ignore),
-            links: (Links::of(&spec.ignore) == Links::Any).then_some(LinksWord::Any),
+            links: (Links::of(&spec.ignore) == Links::Any).then_some(LinksMode::Any),
             overlays: spec.overlays,
             templates: spec.templates,
             keys: Vec::new(),
@@ -274,9 +278,9 @@ impl From<&SetSpec> for SetPolicy {
             key: spec.key.clone(),
             owner: spec.owner.clone(),
             drain: match spec.drain {
-                DrainRule::Never => DrainWord::Never,
-                DrainRule::First => DrainWord::First,
-                DrainRule::Always => DrainWord::Always,
+                DrainRule::Never => DrainMode::Never,
+                DrainRule::First => DrainMode::First,
+                DrainRule::Always => DrainMode::Always,
             },
             drain_wait: Duration::from_millis(spec.drain_ms),
             rollout: RolloutFile::from(&spec.rollout),
@@ -292,15 +296,15 @@ impl From<&SetPolicy> for SetSpec {
         Self {
             members: file.members.clone(),
             layout: match file.layout {
-                LayoutWord::Tree => Layout::Tree,
-                LayoutWord::Files => Layout::Files,
+                LayoutMode::Tree => Layout::Tree,
+                LayoutMode::Files => Layout::Files,
             },
             check: file.check.as_ref().map(Into::into),
             reload: file.reload.as_ref().map(Into::into),
             drift: match file.drift {
-                DriftWord::Report => DriftRule::Report,
-                DriftWord::Repair => DriftRule::Repair,
-                DriftWord::Adopt => DriftRule::Adopt,
+                DriftMode::Report => DriftRule::Report,
+                DriftMode::Repair => DriftRule::Repair,
+                DriftMode::Adopt => DriftRule::Adopt,
             },
             scan_each_ms: file.scan_each.millis(),
             ignore: file.stored_ignore(),
@@ -309,9 +313,9 @@ impl From<&SetPolicy> for SetSpec {
             key: file.key.clone(),
             owner: file.owner.clone(),
             drain: match file.drain {
-                DrainWord::Never => DrainRule::Never,
-                DrainWord::First => DrainRule::First,
-                DrainWord::Always => DrainRule::Always,
+                DrainMode::Never => DrainRule::Never,
+                DrainMode::First => DrainRule::First,
+                DrainMode::Always => DrainRule::Always,
             },
             drain_ms: file.drain_wait.millis(),
             rollout: RolloutRule {
@@ -451,7 +455,7 @@ mod tests {
         let (_, rest) = manual.split_once("```toml\n").unwrap();
         let (example, _) = rest.split_once("```").unwrap();
         let policy = SetPolicy::from_toml(example).unwrap();
-        assert_eq!((policy.rollout.canaries, policy.drift), (1, DriftWord::Repair));
+        assert_eq!((policy.rollout.canaries, policy.drift), (1, DriftMode::Repair));
         for key in ["staged", "overlays", "templates", "layout", "drain_wait", "scan_each", "xattrs"] {
             assert!(SetPolicy::default().to_toml().unwrap().contains(key), "{key} is in the manual");
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leaseward_http::inherited_timeouts;
 use leaseward_http::model::{
-    ConfigSetList, KeyPolicy, KvStatus, LabelReport, LayoutWord, MachineList, Policy, Problem, ServerFile, ServerList,
+    ConfigSetList, KeyPolicy, KvStatus, LabelReport, LayoutMode, MachineList, Policy, Problem, ServerFile, ServerList,
     SetHookFile, SetPolicy, StatusReport,
 };
 use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
@@ -237,8 +237,8 @@ fn check_server(
 fn check_set(policy: &SetPolicy, target: Option<PathBuf>) -> Vec<Finding> {
     const TREE: &str = "{tree}";
     let mut findings = Vec::from_iter(target.as_deref().map(|target| match policy.layout {
-        LayoutWord::Tree => directory::tree_target(target),
-        LayoutWord::Files => directory::writable("config target", target, "machine.targets"),
+        LayoutMode::Tree => directory::tree_target(target),
+        LayoutMode::Files => directory::writable("config target", target, "machine.targets"),
     }));
 
     // A script inside the set arrives with the set.

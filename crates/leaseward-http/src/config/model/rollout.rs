@@ -32,7 +32,8 @@ pub struct RolloutView {
 /// An action on a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum SteerWord {
+#[schema(as = SteerWord)]
+pub enum RolloutCommand {
     /// Halt the rollout.
     Halt,
     /// Resume the rollout, skipping the members that have failed so far.
@@ -48,7 +49,7 @@ pub enum SteerWord {
 #[serde(deny_unknown_fields)]
 pub struct SteerRollout {
     /// The action.
-    pub action: SteerWord,
+    pub action: RolloutCommand,
     /// The operator who makes the request.
     #[serde(default)]
     pub by: String,

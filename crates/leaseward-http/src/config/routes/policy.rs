@@ -26,7 +26,7 @@ use crate::desired::secrets::restored;
 use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::PUBLISH_TRIES;
 use crate::model::problem::Reason;
-use crate::model::{PinView, Resync, SteerRollout, SteerWord, Unpin};
+use crate::model::{PinView, Resync, RolloutCommand, SteerRollout, Unpin};
 use crate::problem;
 use crate::response::{At, Fault, tagged};
 use crate::routes::check_not_quarantined;
@@ -284,10 +284,10 @@ async fn steer(
     let version =
         write.version().unwrap_or(stored_set.rollout.as_ref().map_or(stored_set.head, |rollout| rollout.version));
     let steer = match body.action {
-        SteerWord::Halt => RolloutAction::Halt,
-        SteerWord::Resume => RolloutAction::Resume,
-        SteerWord::Abort => RolloutAction::Abort,
-        SteerWord::Finish => RolloutAction::Finish,
+        RolloutCommand::Halt => RolloutAction::Halt,
+        RolloutCommand::Resume => RolloutAction::Resume,
+        RolloutCommand::Abort => RolloutAction::Abort,
+        RolloutCommand::Finish => RolloutAction::Finish,
     };
     change(&api, &reader, &write, &set, Command::SteerRollout { set: set.clone(), version, steer, by: body.by }).await
 }
