@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leaseward_failover::InstancePlanner;
 use leaseward_failover::plan::{LeaderObservations, plan};
-use leaseward_http::internal::{Kind, Spec};
+use leaseward_http::desired::{Kind, Spec};
 use leaseward_import::{Finding, Import, Source, import_pacemaker};
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::machine::MachineProfile;
