@@ -32,20 +32,6 @@ use crate::stored::{Entry, LogPosition, Membership, StoredMembership, Vote};
 use crate::tls::tokens::Secret;
 use crate::types::{NodeId, NodeInfo};
 
-#[doc(hidden)]
-pub use self::AgentQuery as Question;
-#[doc(hidden)]
-pub use self::AgentQueryKind as About;
-#[doc(hidden)]
-pub use self::AgentQueryResult as Told;
-#[doc(hidden)]
-pub use self::HeldLeases as Held;
-#[doc(hidden)]
-pub use self::LeaderAckAges as HeardAgo;
-#[doc(hidden)]
-pub use self::RpcRequest as Ask;
-#[doc(hidden)]
-pub use self::RpcResponse as Answer;
 pub use self::agent::{ActionRequest, AgentQuery, AgentQueryKind, AgentQueryResult, ServerAction};
 pub use self::handshake::{Hello, PROTOCOL, Purpose, Welcome};
 pub use self::outcome::Outcome;
@@ -343,10 +329,8 @@ pub enum RpcRequest {
     /// Requests the node's wall clock and disk sync time.
     Stats,
     /// A capability's read or long poll. Only for nodes that can read feature level 23; they refuse a later poll.
-    #[doc(hidden)]
     Poll(Doc<NamedPoll>),
     /// An agent's long poll that waits longer.
-    #[doc(hidden)]
     Idle(idle::IdlePoll),
 }
 
@@ -528,11 +512,9 @@ pub enum RpcResponse {
         fsync_p99_us: Option<u64>,
     },
     /// The encoded response to a poll.
-    #[doc(hidden)]
     Polled(SharedBytes),
     /// The node has no capacity for a watch or a transfer; retry after so many milliseconds. An earlier release closes
     /// the connection instead, and retries too. It is therefore never sent on a connection that has carried a renewal.
-    #[doc(hidden)]
     Busy(u32),
 }
 
