@@ -19,6 +19,7 @@ mod size;
 mod suites;
 mod test;
 mod tidy;
+mod times;
 mod upgrade;
 
 use std::path::{Path, PathBuf};

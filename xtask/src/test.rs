@@ -6,16 +6,13 @@
 //! `.config/nextest.toml` decides which tests overlap. `tests/timed` and `left_out!` append to the report.
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use crate::suites::{self, Suite, Target};
+use crate::times::{has_run, summary};
 use crate::{cargo, cargo_command, package, previous, report, root, step, target};
-
-/// The number of slowest tests to print.
-const SLOWEST: usize = 20;
 
 /// Test binaries that are built and ready to run.
 struct Build {
@@ -113,9 +110,10 @@ impl Build {
     }
 
     fn try_run(&self) -> Result<bool, String> {
-        // A test that runs as another user appends its skips too.
-        let path = self.dir.join("report.txt");
+        // A selection of tests leaves the report of the last whole run in place.
+        let path = self.dir.join(if self.is_unfiltered() { "report.txt" } else { "selection.txt" });
         let failed = |error| format!("cannot write {}: {error}", path.display());
+        // A test that runs as another user appends its skips too.
         File::create(&path).and_then(|file| file.set_permissions(Permissions::from_mode(0o666))).map_err(failed)?;
 
         let mut nextest = cargo_command(&["nextest", "run"], &[]);
@@ -137,68 +135,5 @@ impl Build {
         let idle = self.targets.iter().filter(|target| self.is_unfiltered() && !has_run(&text, &target.id));
         let idle: Vec<_> = idle.map(|target| format!("no test of {} has run", target.id)).collect();
         Ok(report("test", &idle) && passed)
-    }
-}
-
-/// One line of `tests/timed`. Times are in seconds.
-struct TestRun<'a> {
-    wall: f64,
-    /// Includes the child processes that the test waited for.
-    cpu: f64,
-    binary: &'a str,
-    test: &'a str,
-}
-
-fn test_runs(report: &str) -> impl Iterator<Item = TestRun<'_>> {
-    report.lines().filter_map(|line| {
-        let ["ran:", wall, user, system, binary, test] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
-        Some(TestRun {
-            wall: wall.parse().ok()?,
-            cpu: user.parse::<f64>().ok()? + system.parse::<f64>().ok()?,
-            binary,
-            test,
-        })
-    })
-}
-
-fn has_run(report: &str, binary: &str) -> bool {
-    test_runs(report).any(|test| test.binary == binary)
-}
-
-/// Returns the slowest tests, the totals and the skips.
-fn summary(report: &str) -> String {
-    let mut tests: Vec<_> = test_runs(report).collect();
-    tests.sort_by(|a, b| b.wall.total_cmp(&a.wall));
-    let mut text = format!("{:>8} {:>8}  slowest tests\n", "wall s", "CPU s");
-    for TestRun { wall, cpu, binary, test } in tests.iter().take(SLOWEST) {
-        writeln!(text, "{wall:8.1} {cpu:8.1}  {binary} {test}").ok();
-    }
-    let (wall, cpu) = tests.iter().fold((0.0, 0.0), |(wall, cpu), test| (wall + test.wall, cpu + test.cpu));
-    writeln!(text, "{wall:8.1} {cpu:8.1}  sum of all {}", tests.len()).ok();
-
-    for skip in report.lines().filter(|line| line.starts_with("left out: ")) {
-        writeln!(text, "{skip}").ok();
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const REPORT: &str = "ran: 1.5 0.2 0.1 a::it quick\nleft out: slow: needs root\nran: 30.0 4.0 1.0 b slow\n";
-
-    #[test]
-    fn summary_has_the_slowest_test_first_and_the_skips_last() {
-        let summary = summary(REPORT);
-        let lines: Vec<_> = summary.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        let expected =
-            ["30.0 5.0 b slow", "1.5 0.3 a::it quick", "31.5 5.3 sum of all 2", "left out: slow: needs root"];
-        assert_eq!(lines[1..], expected);
-    }
-
-    #[test]
-    fn library_has_not_run_because_its_integration_test_has() {
-        assert_eq!(["a", "a::it", "b"].map(|binary| has_run(REPORT, binary)), [false, true, true]);
     }
 }
