@@ -1,9 +1,18 @@
-//! Embeds the error code pages in the binary, so that `leaseward explain` needs no files.
+//! Sets how a development binary is linked, and embeds the error pages.
 
 use std::fmt::Write;
 use std::path::Path;
 
 fn main() {
+    // An unoptimised binary has half a million relocations, which would double the cost of each start.
+    if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
+        println!("cargo:rustc-link-arg-bins=-no-pie");
+    }
+    embed_error_pages();
+}
+
+/// Embeds the pages of the error codes, so that `leaseward explain` needs no files.
+fn embed_error_pages() {
     // A link to docs/errors, which `cargo package` replaces with the files.
     let dir = Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("errors");
     println!("cargo:rerun-if-changed={}", dir.display());
