@@ -18,7 +18,7 @@ use super::Options;
 /// Lines of the trace that are shown with a violation.
 const LINES_SHOWN: usize = 60;
 
-/// A run takes seconds. One that exceeds this timeout fails as hung.
+/// A run takes seconds. It fails as hung if it has been blocked for this long, or has computed for half of it.
 const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) fn run(seed: u64, options: &Options) -> ExitCode {
@@ -45,9 +45,6 @@ pub(super) fn run(seed: u64, options: &Options) -> ExitCode {
         tracing_subscriber::registry().with(filter).with(fmt::layer().without_time().with_ansi(false)).init();
     }
     let harness = scenario.run(seed, mutant, options.trace);
-    // CPU time, so that the figure is the same on a busy machine.
-    let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
-    let cpu_time = Duration::new(cpu_time.tv_sec as u64, cpu_time.tv_nsec as u32).as_secs_f64();
     let violation = harness.checker.violation();
     let steps: u64 = harness.world.machines.iter().map(|machine| machine.steps).sum();
     if let Some(message) = &violation {
@@ -66,7 +63,7 @@ pub(super) fn run(seed: u64, options: &Options) -> ExitCode {
         "events": harness.world.trace.events(),
         "steps": steps,
         "simulated_s": harness.world.now as f64 / SECOND as f64,
-        "cpu_s": cpu_time,
+        "cpu_s": cpu_time().as_secs_f64(),
         "counts": harness.checker.counts(),
         "violation": violation,
     });
@@ -77,10 +74,22 @@ pub(super) fn run(seed: u64, options: &Options) -> ExitCode {
     if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
+/// Returns the CPU time of this process, which is the same on a busy machine.
+fn cpu_time() -> Duration {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
 /// Ends the process if the run hangs. The simulation does not notice the timer.
 fn exit_on_timeout(violation: String) {
     std::thread::spawn(move || {
-        std::thread::sleep(RUN_TIMEOUT);
+        // At the lowest priority a run may get little time, but only a blocked one gets none.
+        let mut is_running = true;
+        while is_running {
+            let before = cpu_time();
+            std::thread::sleep(RUN_TIMEOUT);
+            is_running = (before + Duration::from_millis(10)..RUN_TIMEOUT / 2).contains(&cpu_time());
+        }
         eprintln!("{violation}");
         std::process::exit(1);
     });

@@ -15,6 +15,10 @@ use tokio::time::Instant;
 /// Seeds within which a broken rule must be noticed.
 const DETECTION_SEEDS_MAX: u64 = 16;
 
+/// The seed that detects a broken rule in a scenario, unless it is 1. A change to the product can move it. The test then
+/// searches the other seeds, and prints the line to record.
+const DETECTING_SEEDS: &[(&str, &str, u64)] = &[];
+
 /// Whether to run every seed, as `.ci/slow` does. The gate covers each scenario, fault and rule at least once.
 fn is_slow_run() -> bool {
     std::env::var_os("LEASEWARD_SLOW").is_some()
@@ -136,101 +140,96 @@ fn logging_does_not_change_the_trace() {
     assert_eq!(figures(&logged)["trace"], figures(&sim(7, "calm", None))["trace"]);
 }
 
-mod heavy {
-    use super::*;
-
-    #[test]
-    fn these_seeds_hold_and_a_few_new_ones() {
-        let new = first_new_seed();
-        let mut work: Vec<(u64, &str)> = scenario::ALL.iter().map(|scenario| (1, scenario.name)).collect();
-        // The other two cover its faults and its overlaps.
-        work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");
-        // Seeds that found a defect.
-        work.extend([(3, "no-leader"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
-        // A confirmation round loses a packet under the largest delay, just after the leader has lost its power.
-        work.push((25, "tolerated-long"));
-        // An agent opens its session through a voter whose disk has stalled for good.
-        work.push((71_010, "liveness"));
-        // A voter's disk stalls for good while the cluster is idle.
-        work.push((24_433_600_500_046, "liveness"));
-        // A dependent or a group no longer fits on the machine that it waits for.
-        work.extend([18, 24, 92, 920].map(|seed| (3_078_937_000_000 + seed, "liveness")));
-        // A group's failover target lacks the disk.
-        work.push((3_078_937_000_352, "liveness"));
-        // A server with a busy mount keeps the capacity that its prerequisite would need.
-        work.push((3_078_937_000_398, "liveness"));
-        // An instance mounts and never executes, and its successor takes the mount over.
-        work.push((3_078_937_000_560, "liveness"));
-        // A waiting dependent has the only other machine for the group of its failing prerequisite.
-        work.push((4_100_000_000_510, "liveness"));
-        // A prerequisite starts again under its old token, after its dependent has restarted.
-        work.push((4_100_000_000_797, "liveness"));
-        // A leader is elected again while a confirmation round of its earlier term waits for a lost voter.
-        work.push((4_100_000_000_817, "liveness"));
-        // A machine that has come back loses its session again, and is rightly fenced.
-        work.push((4_100_000_001_643, "liveness"));
-        // The leader's disk stalls for good during a purge of its log.
-        work.push((4_100_000_002_093, "liveness"));
-        // Together with the seeds above, these inject every kind of fault.
-        work.extend((2..=8).map(|seed| (seed, "chaos")));
-        if is_slow_run() {
-            println!("new seeds from {new}");
-            work.extend(scenario::ALL.iter().map(|scenario| (new, scenario.name)));
-            work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "no-leader")));
-            work.extend(
-                (2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]),
-            );
-            work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
-            work.extend(
-                (2..=4).flat_map(|seed| [(seed, "all-workloads"), (seed, "store-chaos"), (seed, "store-churn")]),
-            );
-            work.extend([(2, "crowd"), (3, "crowd")]);
-            // A demotion that is queued at a restore, and an operator's restart in a rolling update.
-            work.extend([(81_699_510_600_024, "all-workloads"), (81_699_510_600_038, "store-churn")]);
-            // A caller with a token on a voter that has just joined.
-            work.push((21_259_092_000_010, "all-workloads"));
-        }
-        let (began, all, fixed) = (Instant::now(), Mutex::default(), Mutex::default());
-        let failures = run_parallel(work, |(seed, scenario)| {
-            let totals = [&all, &fixed];
-            let is_new = (new..new + 4).contains(&seed);
-            holds(seed, scenario, if is_new { &totals[..1] } else { &totals })
-        });
-        let (all, fixed) = (all.into_inner().expect("no panic"), fixed.into_inner().expect("no panic"));
-        print_uncaptured(&format!("simulated: {}", all.figures(began.elapsed().as_secs_f64())));
-        assert!(failures.is_empty(), "{}", describe_failures(&failures));
-        let never: Vec<&&str> = FAULTS.iter().filter(|kind| fixed.counted(kind) == 0).collect();
-        assert!(never.is_empty(), "of these faults the fixed seeds have none: {never:?}");
+#[test]
+fn these_seeds_hold_and_a_few_new_ones() {
+    let new = first_new_seed();
+    let mut work: Vec<(u64, &str)> = scenario::ALL.iter().map(|scenario| (1, scenario.name)).collect();
+    // The other two cover its faults and its overlaps.
+    work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");
+    // Seeds that found a defect.
+    work.extend([(3, "no-leader"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
+    // A confirmation round loses a packet under the largest delay, just after the leader has lost its power.
+    work.push((25, "tolerated-long"));
+    // An agent opens its session through a voter whose disk has stalled for good.
+    work.push((71_010, "liveness"));
+    // A voter's disk stalls for good while the cluster is idle.
+    work.push((24_433_600_500_046, "liveness"));
+    // A dependent or a group no longer fits on the machine that it waits for.
+    work.extend([18, 24, 92, 920].map(|seed| (3_078_937_000_000 + seed, "liveness")));
+    // A group's failover target lacks the disk.
+    work.push((3_078_937_000_352, "liveness"));
+    // A server with a busy mount keeps the capacity that its prerequisite would need.
+    work.push((3_078_937_000_398, "liveness"));
+    // An instance mounts and never executes, and its successor takes the mount over.
+    work.push((3_078_937_000_560, "liveness"));
+    // A waiting dependent has the only other machine for the group of its failing prerequisite.
+    work.push((4_100_000_000_510, "liveness"));
+    // A prerequisite starts again under its old token, after its dependent has restarted.
+    work.push((4_100_000_000_797, "liveness"));
+    // A leader is elected again while a confirmation round of its earlier term waits for a lost voter.
+    work.push((4_100_000_000_817, "liveness"));
+    // A machine that has come back loses its session again, and is rightly fenced.
+    work.push((4_100_000_001_643, "liveness"));
+    // The leader's disk stalls for good during a purge of its log.
+    work.push((4_100_000_002_093, "liveness"));
+    // Together with the seeds above, these inject every kind of fault.
+    work.extend((2..=8).map(|seed| (seed, "chaos")));
+    if is_slow_run() {
+        println!("new seeds from {new}");
+        work.extend(scenario::ALL.iter().map(|scenario| (new, scenario.name)));
+        work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "no-leader")));
+        work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
+        work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
+        work.extend((2..=4).flat_map(|seed| [(seed, "all-workloads"), (seed, "store-chaos"), (seed, "store-churn")]));
+        work.extend([(2, "crowd"), (3, "crowd")]);
+        // A demotion that is queued at a restore, and an operator's restart in a rolling update.
+        work.extend([(81_699_510_600_024, "all-workloads"), (81_699_510_600_038, "store-churn")]);
+        // A caller with a token on a voter that has just joined.
+        work.push((21_259_092_000_010, "all-workloads"));
     }
+    let (began, all, fixed) = (Instant::now(), Mutex::default(), Mutex::default());
+    let failures = run_parallel(work, |(seed, scenario)| {
+        let totals = [&all, &fixed];
+        let is_new = (new..new + 4).contains(&seed);
+        holds(seed, scenario, if is_new { &totals[..1] } else { &totals })
+    });
+    let (all, fixed) = (all.into_inner().expect("no panic"), fixed.into_inner().expect("no panic"));
+    print_uncaptured(&format!("simulated: {}", all.figures(began.elapsed().as_secs_f64())));
+    assert!(failures.is_empty(), "{}", describe_failures(&failures));
+    let never: Vec<&&str> = FAULTS.iter().filter(|kind| fixed.counted(kind) == 0).collect();
+    assert!(never.is_empty(), "of these faults the fixed seeds have none: {never:?}");
+}
 
-    #[test]
-    fn each_broken_rule_is_noticed() {
-        let detectors = |broken| scenario::ALL.iter().filter(move |scenario| scenario.detects.contains(&broken));
-        // Each scenario on its own must detect the mutants that it lists.
-        let all = mutant::ALL
-            .iter()
-            .flat_map(|(rule, broken)| detectors(*broken).map(move |scenario| (*rule, scenario.name)));
-        let all: Vec<(&str, &str)> = all.collect();
-        let uncovered =
-            mutant::ALL.iter().map(|(rule, _)| *rule).filter(|rule| all.iter().all(|(covered, _)| covered != rule));
-        assert_eq!(uncovered.collect::<Vec<_>>(), [""; 0], "no scenario is about these");
-        let failures = run_parallel(all, |(rule, scenario)| {
-            // These scenarios stage the violation, so they must not need a second seed.
-            let is_staged = matches!(mutant::Mutant::named(rule), Some(mutant::Mutant::Capability(_)));
-            let seeds = if is_staged { 1 } else { DETECTION_SEEDS_MAX };
-            for seed in 1..=seeds {
-                let output = sim(seed, scenario, Some(rule));
-                if !output.status.success() {
-                    println!("{rule}: seed {seed} of {scenario}: {}", figures(&output)["violation"]);
-                    // It is the rule that was noticed, and nothing else that is wrong with this seed. The first one of
-                    // each scenario runs among the seeds that hold.
-                    let holds = seed == 1 || sim(seed, scenario, None).status.success();
-                    return (!holds)
-                        .then(|| format!("seed {seed} of {scenario} fails without {rule} being broken, too"));
+#[test]
+fn each_broken_rule_is_noticed() {
+    let detectors = |broken| scenario::ALL.iter().filter(move |scenario| scenario.detects.contains(&broken));
+    // Each scenario on its own must detect the mutants that it lists.
+    let all =
+        mutant::ALL.iter().flat_map(|(rule, broken)| detectors(*broken).map(move |scenario| (*rule, scenario.name)));
+    let all: Vec<(&str, &str)> = all.collect();
+    let uncovered =
+        mutant::ALL.iter().map(|(rule, _)| *rule).filter(|rule| all.iter().all(|(covered, _)| covered != rule));
+    assert_eq!(uncovered.collect::<Vec<_>>(), [""; 0], "no scenario is about these");
+    let failures = run_parallel(all, |(rule, scenario)| {
+        // These scenarios stage the violation, so they must not need a second seed.
+        let is_staged = matches!(mutant::Mutant::named(rule), Some(mutant::Mutant::Capability(_)));
+        let seeds = if is_staged { 1 } else { DETECTION_SEEDS_MAX };
+        let recorded = DETECTING_SEEDS.iter().find(|entry| (entry.0, entry.1) == (rule, scenario));
+        let recorded = recorded.map_or(1, |(.., seed)| *seed);
+        for seed in [recorded].into_iter().chain((1..=seeds).filter(|seed| *seed != recorded)) {
+            let output = sim(seed, scenario, Some(rule));
+            if !output.status.success() {
+                println!("{rule}: seed {seed} of {scenario}: {}", figures(&output)["violation"]);
+                if seed != recorded {
+                    print_uncaptured(&format!("record in DETECTING_SEEDS: {:?},", (rule, scenario, seed)));
                 }
+                // It is the rule that was noticed, and nothing else that is wrong with this seed. The first one of
+                // each scenario runs among the seeds that hold.
+                let holds = seed == 1 || sim(seed, scenario, None).status.success();
+                return (!holds).then(|| format!("seed {seed} of {scenario} fails without {rule} being broken, too"));
             }
-            Some(format!("{scenario} did not notice within {seeds} seeds that {rule} is broken"))
-        });
-        assert!(failures.is_empty(), "{}", failures.join("\n"));
-    }
+        }
+        Some(format!("{scenario} did not notice within {seeds} seeds that {rule} is broken"))
+    });
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
