@@ -21,6 +21,7 @@ const HIDDEN: &[&str] = &[
     "\"leaseward=options",
     "\"leaseward=labels",
     "links//any",
+    "; output: ",
     "LEASEWARD_SUCCESS_CODES=",
     "LEASEWARD_CHECK_CONTEXT=",
     "\"unknown:\"",

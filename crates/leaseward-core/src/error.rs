@@ -126,7 +126,7 @@ impl From<NotCommitted> for Error {
         match error {
             NotCommitted::NoLeader => Self::Unavailable("no leader".into()),
             NotCommitted::Unknown => Self::Unknown,
-            NotCommitted::Overloaded(_) => Self::Failed { code: error.code().into(), why: error.reason() },
+            NotCommitted::Rejected(_) => Self::Failed { code: error.code().into(), why: error.reason() },
         }
     }
 }

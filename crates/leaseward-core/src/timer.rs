@@ -38,7 +38,7 @@ pub use leaseward_state::timer::{
     Attempt, AttemptResult, HistoryEntry, Misfire, Occurrence, Outcome, Run, Schedule, Skipped, Timer, TimerSpec,
 };
 use leaseward_state::timer::{StopRun, TimerCommand};
-use leaseward_state::{Command, MachineName, Refusal, Reply, Revision, TimerName};
+use leaseward_state::{Command, MachineName, Refusal, Reply, TimerName};
 
 pub use self::calendar::{Calendar, run_id};
 pub use self::call::TimerRun;
@@ -210,8 +210,8 @@ impl TimerRequest {
     /// See [`TimerRequest`].
     pub async fn trigger(&self) -> Result<String> {
         let reply = self.write(TimerCommand::Trigger).await?;
-        let Reply::Version(request) = reply else { return Err(unexpected(&reply)) };
-        Ok(run_id(&self.name.parse()?, Occurrence::Manual(Revision(request))))
+        let request = reply.run().ok_or_else(|| unexpected(&reply))?;
+        Ok(run_id(&self.name.parse()?, Occurrence::Manual(request)))
     }
 
     /// Stops the current run without a retry, or else cancels a requested run. Returns whether there was one, and does

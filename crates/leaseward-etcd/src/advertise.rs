@@ -6,7 +6,7 @@ use std::time::Duration;
 use leaseward_raft::Replica;
 use leaseward_raft::net::transport::Transport;
 use leaseward_state::Command;
-use leaseward_state::kv::{KvCommand, number_of};
+use leaseward_state::kv::KvCommand;
 use leaseward_state::propose::Propose;
 use tokio::time::sleep;
 
@@ -79,5 +79,5 @@ async fn record(replica: &Replica, url: Option<String>) -> bool {
         return true;
     }
     let command = Command::from(KvCommand::SetClientUrl { node, url });
-    replica.propose(command.into()).await.is_ok_and(|done| number_of(&done.reply).is_ok())
+    replica.propose(command.into()).await.is_ok_and(|done| done.reply.kv_number().is_ok())
 }

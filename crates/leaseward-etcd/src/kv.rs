@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hyper::body::Bytes;
-use leaseward_state::kv::{KeyRange, KvCommand, Op, Txn, TxnOutcome, number_of};
+use leaseward_state::kv::{KeyRange, KvCommand, Op, Txn, TxnOutcome};
 use serde::Serialize;
 
 use crate::call::Call;
@@ -37,7 +37,7 @@ pub(crate) async fn txn(call: &Arc<Call>, request: TxnRequest) -> Result<Bytes> 
 
 pub(crate) async fn compact(call: &Call, request: CompactionRequest) -> Result<Bytes> {
     let reply = call.commit(KvCommand::Compact { revision: request.revision }, 0).await?;
-    call.reply(CompactionResponse { header: call.node.header(number_of(&reply)?) }).await
+    call.reply(CompactionResponse { header: call.node.header(reply.kv_number()?) }).await
 }
 
 fn single_op_txn(op: RequestOp) -> TxnRequest {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use hyper::body::Bytes;
 use leaseward_raft::net::wire::{Renewal, Renewed};
-use leaseward_state::kv::{KvCommand, granted_ttl, number_of};
+use leaseward_state::kv::{KvCommand, granted_ttl};
 use tokio::time::{Instant, sleep};
 
 use crate::body::Outbox;
@@ -23,14 +23,14 @@ use crate::status::{Result, Status};
 const ENTRY_BYTES: usize = 24;
 
 pub(crate) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<Bytes> {
-    let id = number_of(&call.commit(KvCommand::Grant { id: request.id, ttl: request.ttl }, 0).await?)?;
+    let id = call.commit(KvCommand::Grant { id: request.id, ttl: request.ttl }, 0).await?.kv_number()?;
     let (header, ttl) = (call.node.current_header(), granted_ttl(request.ttl));
     call.reply(LeaseGrantResponse { header, id, ttl, error: String::new() }).await
 }
 
 pub(crate) async fn revoke(call: &Call, request: LeaseRevokeRequest) -> Result<Bytes> {
     let reply = call.commit(KvCommand::Revoke { id: request.id }, 0).await?;
-    call.reply(LeaseRevokeResponse { header: call.node.header(number_of(&reply)?) }).await
+    call.reply(LeaseRevokeResponse { header: call.node.header(reply.kv_number()?) }).await
 }
 
 pub(crate) async fn list(call: &Arc<Call>, _: LeaseLeasesRequest) -> Result<Bytes> {

@@ -13,7 +13,7 @@ use hyper::body::Bytes;
 use leaseward_os::spawn_on;
 use leaseward_state::kv::{
     Compare, Delete, KeyRange, KvCommand, KvError, KvStore, Op, OpResult, Put, Range, Relation, Target, Txn,
-    TxnOutcome, number_of, {self},
+    TxnOutcome, {self},
 };
 
 use crate::body::Outbox;
@@ -265,7 +265,7 @@ async fn replace_value(call: &Call, key: &kv::Bytes, created: i64, value: kv::By
 
 async fn lease_or_default(call: &Call, lease: i64) -> Result<i64> {
     match lease {
-        0 => Ok(number_of(&call.commit(KvCommand::Grant { id: 0, ttl: DEFAULT_TTL }, 0).await?)?),
+        0 => Ok(call.commit(KvCommand::Grant { id: 0, ttl: DEFAULT_TTL }, 0).await?.kv_number()?),
         requested => Ok(requested),
     }
 }

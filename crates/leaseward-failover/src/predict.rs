@@ -528,7 +528,7 @@ impl DryRun {
             Placement::Assigned(at) => {
                 missing_device(&self.state, name, &at.machine).map(|why| format!("{}: {why}", at.machine))
             }
-            Placement::Failed { why } => Some(why.clone()),
+            Placement::Failed { why } => Some(why.to_string()),
             Placement::Expired(lost)
                 if lost.fence.is_none()
                     && self.state.pause_of(server).is_none()

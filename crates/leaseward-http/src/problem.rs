@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn proposal_errors_map_to_statuses() {
-        let overloaded = |reason: &str| of_not_committed(&NotCommitted::Overloaded(reason.into()));
+        let overloaded = |reason: &str| of_not_committed(&NotCommitted::Rejected(reason.into()));
         assert_eq!(overloaded("the queue is full").status, 503);
         assert_eq!(overloaded("LW0605: the leader's disk is nearly full").code, "LW0605");
         assert_eq!(overloaded("LW0105: a command has at most 1 bytes").status, 413);

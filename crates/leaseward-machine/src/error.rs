@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use leaseward_state::Code;
 use leaseward_state::server::HookStep;
 use leaseward_state::token::FencingToken;
+use leaseward_state::{Code, Failure};
 
 use crate::hook::outcome::HookOutcome;
 use crate::os::clock::BootInstant;
@@ -47,7 +47,7 @@ pub enum Error {
         /// The token of the run.
         token: FencingToken,
         /// Why the teardown fails.
-        why: String,
+        why: Failure,
     },
     /// This machine has no instance under this token.
     #[error("`{server}` is not running on this machine under this token")]
@@ -87,7 +87,7 @@ pub enum Error {
         /// Whether a retry can succeed, on this machine or on another.
         outcome: HookOutcome,
         /// What failed, with the last lines of output.
-        why: String,
+        why: Failure,
     },
     /// The shim did not acknowledge in time. The request may or may not have taken effect; assume the worse case.
     #[error("request to the shim of `{server}` timed out or could not be delivered")]

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use leaseward_os::{Durability, Replacement, spawn_blocking};
+use leaseward_state::Failure;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
@@ -61,7 +62,7 @@ pub(crate) struct ExitRecord {
 /// Written by the shim or init when the exit status does not explain why a run ended.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct CauseRecord {
-    pub(crate) why: String,
+    pub(crate) why: Failure,
     /// Whether a restart on this machine would fail in the same way.
     pub(crate) is_permanent: bool,
 }
@@ -276,8 +277,8 @@ pub(crate) async fn open_log_or_discard(path: &Path, bytes_max: u64) -> io::Resu
     fs::File::options().write(true).open("/dev/null")
 }
 
-/// Appends to a reason the last lines that were added to a log since it was `from` bytes long.
-pub(crate) fn with_log_tail(reason: String, path: &Path, from: u64) -> String {
+/// Returns a failure whose output is the last lines that were added to a log since it was `from` bytes long.
+pub(crate) fn with_log_tail(reason: String, path: &Path, from: u64) -> Failure {
     let read = || {
         let log = fs::File::open(path)?;
         // A log that is shorter than before was trimmed meanwhile.

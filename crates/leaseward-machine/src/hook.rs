@@ -27,6 +27,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use leaseward_os::{Account, clean_command, spawn_blocking};
+use leaseward_state::Failure;
 use leaseward_state::server::{Hook, HookStep};
 use leaseward_state::text::program_name;
 use tokio::process::{Child, Command};
@@ -118,11 +119,11 @@ pub(crate) struct StandaloneHook<'a> {
 
 impl StandaloneHook<'_> {
     /// Runs the hook until it exits or times out. If the call is cancelled, the hook keeps running and stays recorded.
-    pub(crate) async fn run(self) -> Result<(), String> {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
         self.run_until(None).await
     }
 
-    async fn run_until(self, until: Option<watch::Receiver<BootInstant>>) -> Result<(), String> {
+    async fn run_until(self, until: Option<watch::Receiver<BootInstant>>) -> Result<(), Failure> {
         let Self { step, hook, mut environment, log, record } = self;
         let mut argv = hook.argv().to_vec();
         argv.push(step.name().to_owned());
@@ -150,35 +151,35 @@ impl StandaloneHook<'_> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HookFailure {
     pub(crate) outcome: HookOutcome,
-    pub(crate) why: String,
+    pub(crate) why: Failure,
 }
 
 impl Program {
     /// Runs the program until it exits, times out, or `until` passes. `until` may move meanwhile. If the call is
     /// cancelled, the program keeps running and stays recorded.
     pub(crate) async fn run(mut self, until: Option<watch::Receiver<BootInstant>>) -> Result<(), HookFailure> {
-        let fail = |outcome, reason: String| Err(HookFailure { outcome, why: format!("{}: {reason}", self.label) });
+        let fail = |outcome, cause: Failure| Err(HookFailure { outcome, why: cause.context(&self.label) });
         if let Err(reason) = kill_leftovers(self.record.clone()).await {
-            return fail(HookOutcome::cut_short(self.step), reason);
+            return fail(HookOutcome::cut_short(self.step), reason.into());
         }
         let mut time = HookDeadline::new(self.timeout, until);
         if time.has_expired() {
-            return fail(HookOutcome::cut_short(self.step), "timed out before starting".to_owned());
+            return fail(HookOutcome::cut_short(self.step), "timed out before starting".into());
         }
         let Some(permit) = SpawnPermit::try_acquire(&self.record) else {
             let reason = format!("not started: earlier hooks are blocked on their executable or on {}", self.directory);
-            return fail(HookOutcome::cut_short(self.step), reason);
+            return fail(HookOutcome::cut_short(self.step), reason.into());
         };
 
         // A full disk must not block a teardown. The record matters only if this agent dies while the hook runs.
         let is_stop_side = self.step.is_stop_side();
         let (log, log_start) = match open_log(&self.log).await {
             Ok(opened) => opened,
-            Err(error) => return fail(HookOutcome::Transient, format!("open /dev/null: {error}")),
+            Err(error) => return fail(HookOutcome::Transient, format!("open /dev/null: {error}").into()),
         };
         let output = match output::connect(&log, self.guard.as_ref()) {
             Ok(output) => output,
-            Err(error) => return fail(HookOutcome::Transient, format!("create a pipe for the output: {error}")),
+            Err(error) => return fail(HookOutcome::Transient, format!("create a pipe for the output: {error}").into()),
         };
 
         // The mark is unique to this run, so that a late kill cannot hit the next one.
@@ -189,7 +190,7 @@ impl Program {
         if let Err(error) = files::write(&self.record, &tree) {
             if !is_stop_side {
                 tree.remove_cgroup();
-                return fail(HookOutcome::Transient, format!("write {}: {error}", self.record.display()));
+                return fail(HookOutcome::Transient, format!("write {}: {error}", self.record.display()).into());
             }
             warn!(record = %self.record.display(), %error, "cannot record the hook; a restarted agent may miss it");
         }
@@ -204,7 +205,7 @@ impl Program {
                 Err(error) => {
                     tree.remove_cgroup();
                     let _ = stall::remove_file(&self.record);
-                    return fail(HookOutcome::Transient, format!("start the hook's timeout guard: {error}"));
+                    return fail(HookOutcome::Transient, format!("start the hook's timeout guard: {error}").into());
                 }
             }
         }
@@ -234,7 +235,7 @@ impl Program {
                 let is_misconfigured =
                     matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::PermissionDenied);
                 let outcome = if is_misconfigured { HookOutcome::WrongHere } else { HookOutcome::Transient };
-                return fail(outcome, format!("run {}: {error}", program_name(&self.argv)));
+                return fail(outcome, format!("run {}: {error}", program_name(&self.argv)).into());
             }
         };
 
@@ -259,7 +260,7 @@ impl Program {
             Some(Ok(status)) if status.signal() == Some(libc::SIGKILL) => {
                 // The guard may have killed the hook. Make sure that the rest of its tree is dead too.
                 if let Err(reason) = tree.kill(&self.record).await {
-                    return fail(HookOutcome::cut_short(self.step), reason);
+                    return fail(HookOutcome::cut_short(self.step), reason.into());
                 }
                 (!time.has_expired()).then_some(Ok(status))
             }
@@ -271,7 +272,7 @@ impl Program {
             None => {
                 if let Err(reason) = tree.kill(&self.record).await {
                     // The record stays, so that no caller reports the hook as ended.
-                    return fail(HookOutcome::cut_short(self.step), reason);
+                    return fail(HookOutcome::cut_short(self.step), reason.into());
                 }
                 match &mut child {
                     Some(child) => {
@@ -397,7 +398,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         std::fs::write(&path, "old\nnew\n\n  newer\n").unwrap();
-        let tail = |from| files::with_log_tail(String::new(), &path, from).replace("; output: ", "");
+        let tail = |from| files::with_log_tail(String::new(), &path, from).output().unwrap_or_default().to_owned();
         assert_eq!(tail(4), "new | newer");
         std::fs::write(&path, "x".repeat(10_000)).unwrap();
         assert_eq!(tail(0).len(), crate::limits::HOOK_TAIL_BYTES);

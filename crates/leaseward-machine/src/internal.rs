@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use leaseward_state::server::Exit;
 use leaseward_state::standby::{CheckKind, StandbyOrder};
-use leaseward_state::{FencingToken, ServerName};
+use leaseward_state::{Failure, FencingToken, ServerName};
 use tokio::sync::watch;
 
 pub use crate::doctor::attack::unit::attack_units;
@@ -54,7 +54,7 @@ pub fn inherit_timeouts(supervisor: &Supervisor, orders: &leaseward_state::unit:
 #[must_use]
 pub fn ran_out_of_lease(supervisor: &Supervisor, server: &ServerName, exit: Exit) -> bool {
     let cause = Files::new(&supervisor.config.run_dir, server.as_str()).cause();
-    exit == Exit::Unseen || files::read(&cause).is_ok_and(|record: CauseRecord| record.why == files::UNRENEWED)
+    exit == Exit::Unseen || files::read(&cause).is_ok_and(|record: CauseRecord| record.why == files::UNRENEWED.into())
 }
 
 /// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`]. Processes that outlive the command get `stop_grace_ms` between
@@ -97,7 +97,7 @@ pub async fn pass_mounts(
 ///
 /// # Errors
 /// Why the check failed, with the end of its output.
-pub async fn run_check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder) -> Result<(), String> {
+pub async fn run_check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder) -> Result<(), Failure> {
     supervisor.run_check(kind, order).await
 }
 

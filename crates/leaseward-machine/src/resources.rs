@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::spawn_blocking;
+use leaseward_state::Failure;
 use leaseward_state::server::{Hook, HookStep, ServerKind, ServerSpec};
 use leaseward_state::text::{program_name, without_credentials};
 use serde::{Deserialize, Serialize};
@@ -116,21 +117,21 @@ pub(crate) struct StepFailure {
     /// `None` if the shim or the program could not be started, or the limits could not be enforced.
     pub(crate) step: Option<HookStep>,
     pub(crate) outcome: HookOutcome,
-    pub(crate) why: String,
+    pub(crate) why: Failure,
 }
 
 impl StepFailure {
-    pub(crate) fn new(step: HookStep, outcome: HookOutcome, reason: impl Into<String>) -> Self {
+    pub(crate) fn new(step: HookStep, outcome: HookOutcome, reason: impl Into<Failure>) -> Self {
         Self { step: Some(step), outcome, why: reason.into() }
     }
 
-    pub(crate) fn launch(reason: impl Into<String>) -> Self {
+    pub(crate) fn launch(reason: impl Into<Failure>) -> Self {
         Self { step: None, outcome: HookOutcome::Transient, why: reason.into() }
     }
 
     /// Returns what failed, with the name of the step.
-    pub(crate) fn describe(&self) -> String {
-        self.step.map_or_else(|| self.why.clone(), |step| format!("{}: {}", step.name(), self.why))
+    pub(crate) fn describe(&self) -> Failure {
+        self.step.map_or_else(|| self.why.clone(), |step| self.why.context(step.name()))
     }
 }
 

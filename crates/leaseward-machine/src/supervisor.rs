@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::{TaskSet, spawn};
+use leaseward_state::Failure;
 use leaseward_state::extension::Extension;
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{Certificate, Connection, Exit, HookStep, ServerSpec};
@@ -161,7 +162,7 @@ pub enum SupervisorEventKind {
     /// A health check failed after a success, or the server is hung and will be stopped.
     Unhealthy {
         /// Why the check failed.
-        why: String,
+        why: Failure,
     },
     /// A start step failed while no caller was waiting: in a restart in place, or in `post_start`.
     HookFailed {
@@ -170,12 +171,12 @@ pub enum SupervisorEventKind {
         /// Whether a retry can succeed, on this machine or on another.
         outcome: HookOutcome,
         /// What failed.
-        why: String,
+        why: Failure,
     },
     /// The run failed for a reason that neither its exit status nor another event shows. [`Self::Exited`] follows.
     Failed {
         /// Why the run failed.
-        why: String,
+        why: Failure,
     },
     /// A stop step failed. Except for `pre_stop`, the step is retried until it succeeds, and the exit is not reported
     /// meanwhile. Emitted again when the cause changes.
@@ -183,7 +184,7 @@ pub enum SupervisorEventKind {
         /// The step that failed.
         step: HookStep,
         /// Why the step fails.
-        why: String,
+        why: Failure,
     },
     /// The server cannot be ended, and only a reset of the machine is sure to help. Emitted when that begins, and again
     /// when the cause changes. Any later event of the instance means that it is over.
@@ -191,7 +192,7 @@ pub enum SupervisorEventKind {
         /// `ServerStatus::KILL_STEP` or `ServerStatus::DEAD_STORAGE_STEP`.
         step: &'static str,
         /// The process that cannot be killed, or the users of the file system that cannot be released.
-        why: String,
+        why: Failure,
     },
     /// Every process has exited. Unless the server restarts in place, its resources are released too.
     Exited {
@@ -210,7 +211,7 @@ pub enum SupervisorEventKind {
     /// The server failed and is not restarted on this machine.
     GaveUp {
         /// The last failure.
-        why: String,
+        why: Failure,
         /// The proof of death.
         certificate: Certificate,
     },
@@ -254,7 +255,7 @@ pub struct ServerReport {
     /// The latest deadline that was requested.
     pub deadline: BootInstant,
     /// The result of the last health check, or `None` before the first.
-    pub last_check: Option<Result<(), String>>,
+    pub last_check: Option<Result<(), Failure>>,
     /// The proof of the last exit. Present only if the server does not run and none of its resources may remain.
     pub certificate: Option<Certificate>,
 }

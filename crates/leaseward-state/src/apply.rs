@@ -131,7 +131,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
         Command::Suspect { machine, session, suspected, .. } => suspect(state, machine, *session, *suspected, events),
         Command::Prepare { server, token, machine, .. } => prepare(state, server, *token, machine, events),
         Command::ReportPrepared { machine, server, token, lacking } => {
-            report_prepared(state, machine, server, *token, lacking.as_deref(), events)
+            report_prepared(state, machine, server, *token, lacking.as_ref(), events)
         }
         Command::PutSet { set, spec, if_version } => put_set(state, set, spec, None, *if_version, events),
         Command::PinSet { set, machine, pin } => pin_set(state, set, machine.as_ref(), pin.as_ref(), events),

@@ -5,8 +5,6 @@
 
 use std::fmt;
 
-pub use crate::legacy::error_text::{CodedError, join_hook_output, split_hook_output};
-
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
         /// A stable error code, written as `LW` and four digits.

@@ -25,6 +25,7 @@ use crate::config::rollout::{Pin, RolloutAction, RolloutStep};
 use crate::config::spec::SetSpec;
 use crate::doc::{Doc, is_default};
 use crate::extension::Extension;
+use crate::failure::Failure;
 use crate::label::LabelChange;
 use crate::lease::Grant;
 use crate::machine::Cordon;
@@ -191,7 +192,7 @@ pub enum Command {
         /// The server.
         server: ServerName,
         /// The reason.
-        why: String,
+        why: Failure,
         /// The term of the leader that decided it.
         term: Term,
     },
@@ -364,7 +365,7 @@ pub enum Command {
         /// The token of the instance that may be lost.
         token: FencingToken,
         /// What is missing there, if anything is.
-        lacking: Option<String>,
+        lacking: Option<Failure>,
     },
     /// Sets a config policy. Creates the set, without a version, if it does not exist.
     PutSet {

@@ -43,6 +43,7 @@ use serde::{Deserialize, Serialize};
 
 use self::program::ProgramSync;
 use self::set::{ConfigSet, ForgottenSet, MemberReport};
+use crate::failure::Failure;
 use crate::limits::{PATH_BYTES_MAX, PATH_PART_BYTES_MAX};
 use crate::name::{MachineName, SetName};
 use crate::table::Table;
@@ -476,7 +477,7 @@ pub enum SyncState {
         /// The rejected version.
         version: u64,
         /// The reason, for the operator.
-        why: String,
+        why: Failure,
     },
     /// The member's files were modified outside Leaseward.
     Drifted {

@@ -9,6 +9,7 @@ use crate::audit::Action;
 use crate::config::SyncState;
 use crate::config::program::ProgramReport;
 use crate::config::rollout::Pin;
+use crate::failure::Failure;
 use crate::label::LabelChange;
 use crate::lease::GrantEnd;
 use crate::machine::Cordon;
@@ -163,7 +164,7 @@ pub enum Event {
         /// The stopped instance's token.
         token: FencingToken,
         /// What happened.
-        why: String,
+        why: Failure,
     },
     /// A server is being moved.
     ServerMoving {
@@ -179,7 +180,7 @@ pub enum Event {
         /// The server.
         server: ServerName,
         /// The reason.
-        why: String,
+        why: Failure,
     },
     /// A set has a new version.
     SetPublished {
@@ -353,11 +354,11 @@ pub enum RolloutChange {
     /// The version was released to these members.
     Released(Vec<MachineName>),
     /// The rollout was halted, for this reason.
-    Halted(String),
+    Halted(Failure),
     /// The rollout was resumed by this operator.
     Resumed(String),
     /// All members are rolled back, for this reason.
-    RolledBack(String),
+    RolledBack(Failure),
     /// The version was released to all members.
     Finished,
 }

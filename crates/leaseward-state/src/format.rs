@@ -7,6 +7,9 @@
 //! - `lower(lift(x)) == x` for every `x` that a release can store or send. Voters compare digests of these bytes.
 //! - The list of encodings is closed. A new setting is a field of a document (`doc.rs`).
 
+mod bad_version;
 mod failure;
+mod kv_error;
+mod reply;
 mod stored_arguments;
 pub(crate) mod withheld;

@@ -46,7 +46,7 @@ pub use command::{ImportStep, KvCommand, granted_ttl};
 pub use error::KvError;
 pub use poll::{KeyChangesPoll, KeyCursor, KeyPage, KeysPoll};
 pub use query::{Changes, KeyEvent, KvUsage, OpResult, RangeResult, TxnResult};
-pub use reply::{TxnOutcome, number_of};
+pub use reply::TxnOutcome;
 pub use spec::{Bytes, KeyRange, KeyValue};
 pub use txn::{Compare, Delete, Op, Put, Range, Relation, SortBy, Target, Txn};
 

@@ -28,12 +28,12 @@ pub enum NotCommitted {
     /// The node rejected the proposal, for example because its queue or disk is full, the command is too large, or
     /// permission is denied. The entry was not appended.
     #[error("not accepted: {0}")]
-    Overloaded(Failure),
+    Rejected(Failure),
 }
 
 impl From<Failure> for NotCommitted {
     fn from(failure: Failure) -> Self {
-        Self::Overloaded(failure)
+        Self::Rejected(failure)
     }
 }
 
@@ -44,7 +44,7 @@ impl NotCommitted {
         match self {
             Self::NoLeader => Code::Unavailable.as_str(),
             Self::Unknown => Code::OutcomeUnknown.as_str(),
-            Self::Overloaded(failure) => failure.code().unwrap_or(Code::Overloaded.as_str()),
+            Self::Rejected(failure) => failure.code().unwrap_or(Code::Overloaded.as_str()),
         }
     }
 
@@ -53,7 +53,7 @@ impl NotCommitted {
     pub fn reason(&self) -> String {
         match self {
             Self::NoLeader | Self::Unknown => self.to_string(),
-            Self::Overloaded(failure) => failure.without_code().to_string(),
+            Self::Rejected(failure) => failure.without_code().to_string(),
         }
     }
 
@@ -63,7 +63,7 @@ impl NotCommitted {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NoLeader | Self::Unknown => true,
-            Self::Overloaded(_) => is_temporary_rejection(self.code()),
+            Self::Rejected(_) => is_temporary_rejection(self.code()),
         }
     }
 }
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn outage_and_rejection_without_a_code_are_retryable() {
-        let full = NotCommitted::Overloaded("queue: full".into());
+        let full = NotCommitted::Rejected("queue: full".into());
         assert_eq!((full.code(), full.reason().as_str()), (Code::Overloaded.as_str(), "queue: full"));
         assert!([full, NotCommitted::NoLeader, NotCommitted::Unknown].iter().all(NotCommitted::is_retryable));
     }

@@ -17,6 +17,7 @@ use crate::command::Reply;
 use crate::config::program::ProgramSync;
 use crate::config::render_inputs::ReportContext;
 use crate::config::rollout::{Pin, Rollout};
+use crate::config::set::BadVersion;
 use crate::config::set::ForgottenSet;
 use crate::config::spec::SetSpec;
 use crate::config::{Digest, MemberSync, Version};
@@ -199,7 +200,7 @@ pub struct SetRecord {
     /// The number of resync requests for each member.
     pub resync: BTreeMap<MachineName, u64>,
     /// Versions whose rollout failed.
-    pub bad: BTreeMap<u64, String>,
+    pub bad: BTreeMap<u64, BadVersion>,
 }
 
 /// A reply that is stored for retries.

@@ -49,6 +49,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::relations::Relations;
+use crate::failure::Failure;
 use crate::name::{MachineName, ServerName};
 use crate::policy::Pause;
 use crate::table::Table;
@@ -245,7 +246,7 @@ pub enum Readiness {
     /// The machine could start the server.
     Ready,
     /// The machine lacks a requirement, which the text describes.
-    Lacking(String),
+    Lacking(Failure),
 }
 
 /// The lifecycle state of a server.
@@ -263,7 +264,7 @@ pub enum Placement {
     /// It failed too often; an operator must start it again.
     Failed {
         /// The reason.
-        why: String,
+        why: Failure,
     },
 }
 
@@ -355,12 +356,12 @@ pub enum ServerStatus {
         /// Its process id on the machine.
         pid: u32,
         /// The reason that the check failed.
-        why: String,
+        why: Failure,
     },
     /// It ended and waits for its restart in place.
     Restarting {
         /// How it ended.
-        why: String,
+        why: Failure,
     },
     /// It is being stopped.
     Stopping,
@@ -374,7 +375,7 @@ pub enum ServerStatus {
         /// The blocked step.
         step: String,
         /// The cause.
-        why: String,
+        why: Failure,
     },
 }
 
@@ -387,7 +388,7 @@ impl ServerStatus {
     /// Returns the cause, if the agent is stuck on something that only a reset of the machine is sure to end. A healthy
     /// mount that is merely busy is no such thing.
     #[must_use]
-    pub fn needs_reset(&self) -> Option<&str> {
+    pub fn needs_reset(&self) -> Option<&Failure> {
         match self {
             Self::Stuck { step, why } if step == Self::KILL_STEP || step == Self::DEAD_STORAGE_STEP => Some(why),
             _ => None,
@@ -478,7 +479,7 @@ pub struct FailedAttempt {
     /// When, by the proposer's clock.
     pub at: UnixMillis,
     /// What happened.
-    pub why: String,
+    pub why: Failure,
     /// Whether the whole machine was lost, soon after the server was placed on it.
     pub machine_lost: bool,
 }

@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use self::guard::ServiceGuard;
 use crate::doc::document;
+use crate::failure::Failure;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::table::Table;
 use crate::token::{ClusterMillis, FencingToken, Revision, UnixMillis};
@@ -89,7 +90,7 @@ pub struct Activation {
     /// When `activate` succeeded under this claim.
     pub active_since: Option<ClusterMillis>,
     /// Why it must be deactivated, if so.
-    pub ending: Option<String>,
+    pub ending: Option<Failure>,
     /// Whether deactivation failed, so that the host must be killed.
     pub fencing: bool,
 }
@@ -102,7 +103,7 @@ pub struct ServiceFailure {
     /// The token of the last one.
     pub token: Option<FencingToken>,
     /// Why the last one failed.
-    pub why: String,
+    pub why: Failure,
     /// Whether only an operator may try again, because another attempt would probably kill the server.
     pub blocked: bool,
 }

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::doc::document;
+use crate::failure::Failure;
 use crate::feature::{PREFERENCES, PROOFS, REPLICAS};
 use crate::name::{MachineName, ServerName};
 use crate::table::Table;
@@ -50,7 +51,7 @@ document! {
 document! {
     /// The result of one check on one machine.
     struct CheckResult {
-        failure: Option<String> = since REPLICAS,
+        failure: Option<Failure> = since REPLICAS,
     }
 }
 

@@ -6,7 +6,6 @@ pub(crate) mod shell;
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
 
-pub use crate::legacy::error_text::{public_reason, without_stored_arguments};
 pub use redact::{HIDDEN, program_name, without_credentials};
 pub use shell::{shell_quoted, shell_word};
 

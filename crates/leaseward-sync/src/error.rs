@@ -7,8 +7,8 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use leaseward_state::Code;
 use leaseward_state::config::{BadPath, Digest};
+use leaseward_state::{Code, Failure};
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -156,13 +156,13 @@ pub enum Error {
     #[error("check failed: {why}")]
     CheckFailed {
         /// The failure, with the end of the hook's output.
-        why: String,
+        why: Failure,
     },
     /// The reload hook failed. The member rolls back to the previous version, if there is one.
     #[error("reload failed: {why}")]
     ReloadFailed {
         /// The failure, with the end of the hook's output.
-        why: String,
+        why: Failure,
         /// Whether the version stays live because the reload followed its repair, or no earlier one exists.
         stays: bool,
     },

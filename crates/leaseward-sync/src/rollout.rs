@@ -16,6 +16,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use leaseward_state::Failure;
 use leaseward_state::config::rollout::{Rollout, RolloutStep};
 use leaseward_state::config::spec::RolloutRule;
 use leaseward_state::config::{MemberSync, SetStep, SyncState};
@@ -251,14 +252,14 @@ fn drained_for_other_sets(state: &State, name: &SetName, set: &ConfigSet) -> BTr
 
 /// Describes the members that rejected the version, with the first one's reason. The rollout stores this, so later
 /// reports do not change it.
-fn refused(state: &State, name: &SetName, failed: &BTreeSet<MachineName>) -> String {
+fn refused(state: &State, name: &SetName, failed: &BTreeSet<MachineName>) -> Failure {
     let names: Vec<&str> = failed.iter().map(MachineName::as_str).take(5).collect();
     let reported = failed.iter().find_map(|machine| match &state.sync(name, machine)?.state {
-        SyncState::Rejected { why, .. } => Some(why.chars().take(REASON_CHARS).collect::<String>()),
+        SyncState::Rejected { why, .. } => Some(why.truncated_chars(REASON_CHARS)),
         _ => None,
     });
     let reported = reported.map_or_else(String::new, |why| format!(" ({why})"));
-    format!("refused by {} of its members: {}{reported}", failed.len(), names.join(", "))
+    format!("refused by {} of its members: {}{reported}", failed.len(), names.join(", ")).into()
 }
 
 struct Member<'a> {

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use leaseward_machine::BootInstant;
+use leaseward_state::MachineName;
 use leaseward_state::machine::MachineCommand;
-use leaseward_state::{MachineName, Reply};
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
@@ -78,8 +78,7 @@ impl TtlChange<'_> {
         let (machine, sequence, waited_ms) = (self.machine.clone(), began.0, waited(began).as_millis() as u64);
         let command = MachineCommand::SetTtl { machine, session, sequence, ttl_ms, waited_ms };
         match self.client.sharing().write(command.into()).await {
-            Ok(Reply::Version(current)) => Ok(current),
-            Ok(other) => Err((format!("unexpected response: {other:?}"), true)),
+            Ok(reply) => reply.ttl_ms().ok_or_else(|| (format!("unexpected response: {reply:?}"), true)),
             Err(error) => Err((error.to_string(), !is_temporary(&error))),
         }
     }

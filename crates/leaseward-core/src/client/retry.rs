@@ -124,8 +124,8 @@ impl Client {
                         self.rotate(turn).await;
                         not_applied = NotCommitted::NoLeader.into();
                     }
-                    Err(error @ NotCommitted::Overloaded(_)) if !maybe_applied => return Err(error.into()),
-                    Err(NotCommitted::Overloaded(_)) => {}
+                    Err(error @ NotCommitted::Rejected(_)) if !maybe_applied => return Err(error.into()),
+                    Err(NotCommitted::Rejected(_)) => {}
                 },
                 Ok((RpcResponse::Failed { code, why }, turn)) if is_node_specific(&code) => {
                     self.rotate(turn).await;

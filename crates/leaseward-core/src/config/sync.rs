@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leaseward_raft::net::wire::SetView;
-use leaseward_state::code::CodedError;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::spec::{DrainRule, DriftRule, SetSpec};
@@ -209,8 +208,8 @@ impl SetSync {
                 Ok(live.number)
             }
             Some(Err(RejectedVersion { version, why })) => {
-                let CodedError { code, why, .. } = CodedError::lift(&why, Code::UnusableEntry);
-                let code = Code::parse(&code).unwrap_or(Code::UnusableEntry);
+                let code = why.code().and_then(Code::parse).unwrap_or(Code::UnusableEntry);
+                let why = why.without_code();
                 Err(Error::Config { code: code.as_str(), why: format!("cannot install v{version}: {why}") })
             }
             None => self.task.ended().await.and(Err(Error::shut_down())),

@@ -22,7 +22,7 @@ use leaseward_os::Backoff;
 use leaseward_raft_proto::net::wire::{SetView, VersionOrder};
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::{Digest, check_path};
-use leaseward_state::{Code, Revision, SetName};
+use leaseward_state::{Code, Failure, Revision, SetName};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
@@ -133,7 +133,7 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
             Err((code, why)) => {
                 let Some((version, first)) = earlier_value(&mut follow, format, &view, order).await? else {
                     return Err(target
-                        .fail_start(&client, name, code, RejectedVersion { version: order.number, why })
+                        .fail_start(&client, name, code, RejectedVersion { version: order.number, why: why.into() })
                         .await);
                 };
                 warn!(set, file, rejected = order.number, version, why, "starting from an earlier config version");
@@ -342,6 +342,6 @@ async fn earlier_value<T: DeserializeOwned>(
     Ok(None)
 }
 
-pub(crate) fn truncate_reason(reason: &str) -> String {
-    reason.chars().take(REASON_CHARS_MAX).collect()
+pub(crate) fn truncate_reason(reason: &Failure) -> Failure {
+    reason.truncated_chars(REASON_CHARS_MAX)
 }

@@ -4,7 +4,6 @@
 
 use leaseward_state::machine::BackupReport;
 use leaseward_state::notify::Problem;
-use leaseward_state::text::public_reason;
 
 use super::kinds;
 use super::text::duration_text;
@@ -37,7 +36,8 @@ fn report_problems(name: &str, report: &BackupReport, now_ms: u64) -> Vec<Proble
             || format!("node {name} has no backup"),
             |age| format!("the newest backup of node {name} is {} old", duration_text(age)),
         );
-        let reason = report.failure.as_deref().unwrap_or("a backup needs a leader, and a directory that responds");
+        let reason =
+            report.failure.clone().unwrap_or_else(|| "a backup needs a leader, and a directory that responds".into());
         problems.push(kinds::BACKUP_MISSING.of("node", name, format!("{description}: {reason}")));
     } else if let Some(reason) = &report.failure {
         problems.push(kinds::BACKUP_FAILED.of(
@@ -47,7 +47,7 @@ fn report_problems(name: &str, report: &BackupReport, now_ms: u64) -> Vec<Proble
         ));
     }
     if let Some(reason) = &report.copy_failure {
-        let text = format!("node {name} cannot copy its backups with `backup.copy`: {}", public_reason(reason));
+        let text = format!("node {name} cannot copy its backups with `backup.copy`: {}", reason.public());
         problems.push(kinds::BACKUP_NOT_COPIED.of("node", name, text));
     }
     problems.into_iter().map(|problem| problem.then(LIST_BACKUPS)).collect()

@@ -12,7 +12,7 @@ use leaseward_raft::{Replica, VotingEligibility};
 use leaseward_state::notify::Problem;
 use leaseward_state::server::{Hook, HookStep};
 use leaseward_state::text::counted;
-use leaseward_state::{MachineName, ServerName, State};
+use leaseward_state::{Failure, MachineName, ServerName, State};
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
@@ -38,7 +38,7 @@ struct HookUsers {
 }
 
 /// By a hook's command and a machine: until when the result of its check counts, and that result.
-type Results = BTreeMap<(Vec<String>, MachineName), (Instant, Result<(), String>)>;
+type Results = BTreeMap<(Vec<String>, MachineName), (Instant, Result<(), Failure>)>;
 
 /// Keeps `problems` current until the node stops. The checks' output goes to `dir`. Cancel safe.
 pub(super) async fn run(replica: &Replica, dir: &Path, problems: &watch::Sender<Vec<Problem>>) {

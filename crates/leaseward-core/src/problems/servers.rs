@@ -242,7 +242,7 @@ pub fn status_text(status: &ServerStatus) -> (String, Option<u32>) {
         ServerStatus::Starting { pid } => ("starting".into(), Some(*pid)),
         ServerStatus::Running { pid } => ("running".into(), Some(*pid)),
         _ if status.is_suspended() => ("suspended".into(), None),
-        ServerStatus::Unhealthy { why, .. } if unit_downtime(status).is_some() => (why.clone(), None),
+        ServerStatus::Unhealthy { why, .. } if unit_downtime(status).is_some() => (why.to_string(), None),
         ServerStatus::Unhealthy { pid, why } => (format!("health check failed: {why}"), Some(*pid)),
         ServerStatus::Restarting { why } => (format!("restarted in place: {why}"), None),
         ServerStatus::Stopping => ("stopping".into(), None),

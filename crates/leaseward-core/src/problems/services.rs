@@ -6,7 +6,7 @@ use leaseward_state::feature::SAFE_DEFAULTS;
 use leaseward_state::notify::Problem;
 use leaseward_state::server::Wanted;
 use leaseward_state::service::{Position, ReplicaRecord, Replication, Service};
-use leaseward_state::{ServerName, ServiceName, State};
+use leaseward_state::{Failure, ServerName, ServiceName, State};
 
 use super::kinds;
 
@@ -91,7 +91,7 @@ fn replicas(state: &State, name: &ServiceName, service: &Service) -> Vec<Problem
 
 /// Returns why a replica's command or check fails. Without a primary, the result of the check means nothing.
 #[must_use]
-pub fn replica_failure<'a>(record: &Replication, replica: &'a ReplicaRecord) -> Option<&'a String> {
+pub fn replica_failure<'a>(record: &Replication, replica: &'a ReplicaRecord) -> Option<&'a Failure> {
     replica.error.as_ref().or(replica.fault.as_ref().filter(|_| !record.is_open))
 }
 

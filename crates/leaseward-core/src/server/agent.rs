@@ -29,8 +29,7 @@ use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::server::ServerSpec;
 use leaseward_state::standby::CheckKind;
-use leaseward_state::text::public_reason;
-use leaseward_state::{Command, Revision, ServerName, SetName};
+use leaseward_state::{Command, Failure, Revision, ServerName, SetName};
 use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -119,24 +118,25 @@ impl SessionLoop<'_> {
         while !servers.is_over() {
             requests.begin_iteration();
             tokio::select! {
-                () = stop.cancelled() => {
-                    // The servers outlive this agent, so the next one needs time to adopt them.
-                    if servers.has_instances() && !config.renewed_while_stopping.is_zero() {
-                        renew_last(supervisor, keeper).await;
-                    }
-                    return Ended::Stopped;
-                }
-                () = &mut hand_over => return Ended::HandOver(servers.into_specs().await),
-                wakeup = servers.wait() => servers.act(wakeup).await,
-                Ok(()) = views.changed() => want_sets(config, wanted, &views.borrow_and_update()),
-                Some(report) = synced.recv() => {
-                    let state = public_reason(&format!("{:?}", report.state));
-                    info!(set = %report.set, applied = report.applied, %state, "config set status");
-                    servers.record_set(&report);
-                    set_reports.insert(report.set.clone(), report.clone());
-                    reports.send(set_report(config, report)).await.ok();
-                }
-            }
+                            () = stop.cancelled() => {
+                                // The servers outlive this agent, so the next one needs time to adopt them.
+                                if servers.has_instances() && !config.renewed_while_stopping.is_zero() {
+                                    renew_last(supervisor, keeper).await;
+                                }
+                                return Ended::Stopped;
+                            }
+                            () = &mut hand_over => return Ended::HandOver(servers.into_specs().await),
+                            wakeup = servers.wait() => servers.act(wakeup).await,
+                            Ok(()) = views.changed() => want_sets(config, wanted, &views.borrow_and_update()),
+                            Some(report) = synced.recv() => {
+                                // The text of a drifted path can quote a failed reload too.
+            let state = Failure::from(format!("{:?}", report.state)).public();
+                                info!(set = %report.set, applied = report.applied, %state, "config set status");
+                                servers.record_set(&report);
+                                set_reports.insert(report.set.clone(), report.clone());
+                                reports.send(set_report(config, report)).await.ok();
+                            }
+                        }
         }
 
         requests.leave_loop();

@@ -19,8 +19,7 @@ use leaseward_machine::ExecFailure;
 use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::RpcRequest;
 use leaseward_state::service::{Activation, ServiceAction, ServiceCheck, ServiceOrder, ServicePoll, ServiceReport};
-use leaseward_state::text::public_reason;
-use leaseward_state::{FencingToken, MachineName, ServerName, ServiceName};
+use leaseward_state::{Failure, FencingToken, MachineName, ServerName, ServiceName};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -214,8 +213,12 @@ impl<H: ServiceHosts> Worker<H> {
         (self.checked, self.misses, self.passed) = (Instant::now(), 0, None);
         Some(match result {
             Ok(()) => ServiceReport::Activated,
-            Err(ExecFailure::NotStarted(reason)) => ServiceReport::NotStarted(format!("cannot run activate: {reason}")),
-            Err(ExecFailure::Failed(reason)) => ServiceReport::ActivateFailed(format!("activate failed: {reason}")),
+            Err(ExecFailure::NotStarted(reason)) => {
+                ServiceReport::NotStarted(format!("cannot run activate: {reason}").into())
+            }
+            Err(ExecFailure::Failed(reason)) => {
+                ServiceReport::ActivateFailed(format!("activate failed: {reason}").into())
+            }
         })
     }
 
@@ -224,7 +227,7 @@ impl<H: ServiceHosts> Worker<H> {
         info!(service = %self.name, server = %at.server, token = %self.token, "deactivating the service");
         Some(match self.execute(at, attempt, command(&at.spec.deactivate, at.spec.deactivate_timeout_ms)).await? {
             Ok(()) => ServiceReport::Deactivated,
-            Err(reason) => ServiceReport::DeactivateFailed(format!("deactivate failed: {reason}")),
+            Err(reason) => ServiceReport::DeactivateFailed(format!("deactivate failed: {reason}").into()),
         })
     }
 
@@ -244,8 +247,8 @@ impl<H: ServiceHosts> Worker<H> {
         // If this check has never passed, the activation did not work, and that is what is reported.
         let reason = result.err().filter(|_| self.misses >= check.misses)?;
         Some(match self.passed.as_ref() == Some(&check.command) {
-            true => ServiceReport::Unhealthy(format!("health check failed: {reason}")),
-            false => ServiceReport::ActivateFailed(format!("health check failed: {reason}")),
+            true => ServiceReport::Unhealthy(format!("health check failed: {reason}").into()),
+            false => ServiceReport::ActivateFailed(format!("health check failed: {reason}").into()),
         })
     }
 
@@ -272,7 +275,7 @@ impl<H: ServiceHosts> Worker<H> {
             if self.shared.hosts.phase(&host, Some(attempt)).await != HostPhase::Running(attempt) {
                 return None;
             }
-            warn!(service = %self.name, server = %at.server, error = public_reason(&error.to_string()), "a command of the service failed");
+            warn!(service = %self.name, server = %at.server, error = Failure::from(error.to_string()).public(), "a command of the service failed");
         }
         Some(result)
     }

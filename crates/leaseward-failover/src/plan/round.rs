@@ -279,7 +279,11 @@ impl<'a> Round<'a> {
 
         // An expired assignment is settled first. A later round can then give the server up.
         if let Some(why) = out_of_attempts.or_else(|| poison(state, (name, server)).filter(|_| !is_sent)) {
-            self.plan.commands.push(settle().unwrap_or(Command::GiveUp { server: name.clone(), why, term }));
+            self.plan.commands.push(settle().unwrap_or(Command::GiveUp {
+                server: name.clone(),
+                why: why.into(),
+                term,
+            }));
             return Ok(());
         }
 

@@ -37,7 +37,7 @@ fn token(world: &World, name: &str) -> FencingToken {
 
 fn report(world: &mut World, name: &str, token: FencingToken, failure: Option<&str>) -> Reply {
     let session = world.state.machine(&machine("m1")).and_then(|it| it.session).expect("it is connected");
-    let (why, failure) = ("held by tail".into(), failure.map(str::to_owned));
+    let (why, failure) = ("held by tail".into(), failure.map(Into::into));
     let report = HeldMounts { machine: machine("m1"), session, server: server(name), token, why, failure };
     let reply = world.apply(ServerCommand::HoldMounts(report).into());
     *world = world.reload();
@@ -84,7 +84,7 @@ fn every_kind_of_move_fails_and_is_not_repeated() {
         hold(world, "db");
         world.apply_plan();
         assert_eq!(world.converge(), "+db@m1", "{number}");
-        assert_eq!(failed_move(&world.state, &server("db")), Some("held by tail"), "{number}");
+        assert_eq!(failed_move(&world.state, &server("db")), Some(&"held by tail".into()), "{number}");
 
         // The leader tries again after a while, and an operator at any time.
         let mut later = world.clone();

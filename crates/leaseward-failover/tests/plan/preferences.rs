@@ -22,7 +22,7 @@ fn report(world: &mut World, reports: &str) {
         let (machine, kind) = (machine(&word[1..]), CheckKind::Preference);
         let session = world.state.machine(&machine).and_then(|it| it.session).expect("it is connected");
         let order = check_orders(&world.state, kind, &machine).remove(0);
-        let failure = word.starts_with('-').then(|| "exit 1".to_owned());
+        let failure = word.starts_with('-').then(|| "exit 1".into());
         let report = ReportStandby { machine, session, server: order.server, epoch: order.epoch, failure, kind };
         assert_eq!(world.apply(report.into()), Reply::Done);
     }

@@ -43,7 +43,7 @@ fn failed_server_is_announced_once_and_runs_within_a_minute_of_a_repair_of_any_m
         run(&mut broken, 200, |_, _| true);
         let attempts = run(&mut broken, 120, |_, _| true).len();
         assert!(attempts <= 5 * count, "{attempts} attempts in two minutes on {count} machines");
-        assert!(failure_of(&broken.state, &server("a")).is_some_and(|why| why.ends_with("no such file")));
+        assert!(failure_of(&broken.state, &server("a")).is_some_and(|why| why.reason().ends_with("no such file")));
         assert_eq!(announcements(&broken), 1);
 
         for repaired in [&all[0], &all[count / 2], &all[count - 1]] {
@@ -243,7 +243,7 @@ fn server_that_crashed_its_hosts_is_retried_after_its_window() {
         world.close(name);
     }
     assert_eq!(world.converge(), "");
-    assert!(failure_of(&world.state, &server("a")).is_some_and(|why| why.starts_with("poison")));
+    assert!(failure_of(&world.state, &server("a")).is_some_and(|why| why.reason().starts_with("poison")));
     assert_eq!(world.plan(Term(1)).commands, []);
 
     world.clock(RestartPolicy::default().cluster_per_ms);

@@ -315,7 +315,9 @@ fn drain_retries_a_lagging_target_only_after_a_minute() {
     fixture.report_position("a", 30);
     fixture.report_position("b", 20);
     assert_eq!(fixture.host_after(10_000), "a");
-    assert!(fixture.world.state.service(&db()).unwrap().failures[&server("b")].why.contains("has not reached 30"));
+    assert!(
+        fixture.world.state.service(&db()).unwrap().failures[&server("b")].why.reason().contains("has not reached 30")
+    );
     fixture.activate(30);
     fixture.world.assert_plan("b failed to take it");
     for (wait, moves) in [(59_999, false), (1, true)] {

@@ -203,7 +203,7 @@ fn grant_that_an_old_agent_ignores_is_withdrawn_with_a_reason() {
     assert_eq!(fixture.host_after(0), "a");
     let token = fixture.activation().unwrap().token;
     assert_eq!(fixture.host_after(10_000), "b");
-    assert!(fixture.world.state.service(&queue()).unwrap().failures[&server("a")].why.contains("upgrade"));
+    assert!(fixture.world.state.service(&queue()).unwrap().failures[&server("a")].why.reason().contains("upgrade"));
     assert!(!fixture.act(ServiceAction::Report { token, attempt: 0, report: Claim }));
 }
 

@@ -27,7 +27,7 @@ fn report(world: &World, name: &str, passed: bool) -> Command {
     let machine = machine(name);
     let session = world.state.machine(&machine).and_then(|it| it.session).expect("it is connected");
     let order = StandbyPoll(machine.clone()).respond(&world.state).1.remove(0);
-    let failure = (!passed).then(|| "exit 1; output: secret".to_owned());
+    let failure = (!passed).then(|| "exit 1; output: secret".into());
     ReportStandby { machine, session, server: order.server, epoch: order.epoch, failure, kind: CheckKind::Standby }
         .into()
 }

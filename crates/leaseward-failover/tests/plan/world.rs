@@ -163,7 +163,7 @@ impl World {
     /// Reports a failover target's preparation.
     pub(crate) fn prepared(&mut self, machine_name: &str, name: &str, lacking: Option<&str>) {
         let token = self.state.server(&server(name)).and_then(|server| server.last_token).expect("it has a token");
-        let lacking = lacking.map(str::to_owned);
+        let lacking = lacking.map(Into::into);
         let report = Command::ReportPrepared { machine: machine(machine_name), server: server(name), token, lacking };
         assert_eq!(self.apply(report), Reply::Done);
     }

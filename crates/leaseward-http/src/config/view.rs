@@ -52,7 +52,7 @@ pub(crate) fn set(state: &State, name: &SetName, set: &ConfigSet) -> model::Conf
         taken_back: set
             .bad
             .iter()
-            .map(|(version, reason)| model::RolledBackVersion { version: *version, why: reason.clone() })
+            .map(|(version, reason)| model::RolledBackVersion { version: *version, why: reason.to_string() })
             .collect(),
         versions_kept: set.versions.len() as u64,
         in_sync,
@@ -77,7 +77,7 @@ fn rollout(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout) ->
         released: names(&rollout.released.intersection(&members).cloned().collect()),
         failed: names(&state.failed_members(name, rollout)),
         members: members.len() as u64,
-        halted: rollout.halted.clone(),
+        halted: rollout.halted.as_ref().map(ToString::to_string),
         lost: names(&lost.into_iter().filter(is_away).collect()),
         stepped: rollout.stepped_at.into(),
     }
@@ -136,7 +136,7 @@ pub(crate) fn program(state: &State, set: &ConfigSet, session: SessionId, sync: 
         applied: report.applied,
         phase,
         version: report.rejected.as_ref().map(|rejected| rejected.version),
-        why: report.rejected.as_ref().map(|rejected| rejected.why.clone()),
+        why: report.rejected.as_ref().map(|rejected| rejected.why.to_string()),
         at: sync.at.into(),
     }
 }
@@ -241,7 +241,7 @@ pub(crate) fn member_as_reported(
         }
         SyncState::Rejected { version, why } => {
             member.version = Some(*version);
-            member.why = Some(why.clone());
+            member.why = Some(why.to_string());
             SyncPhase::Rejected
         }
         SyncState::Drifted { paths, all } => {

@@ -6,7 +6,7 @@ use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::StatusCode;
 use futures_util::future::try_join_all;
 use leaseward_state::Revision;
-use leaseward_state::kv::{ImportStep, KeyValue, KvCommand, number_of};
+use leaseward_state::kv::{ImportStep, KeyValue, KvCommand};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -41,7 +41,7 @@ async fn begin(
 ) -> Result<At<Json<KvImport>>, Fault> {
     write.without_condition()?;
     let (revision, reply) = api.commit_single(&write, KvCommand::BeginImport.into()).await?;
-    Ok(At(revision, Json(KvImport { id: wide(number_of(&reply)?) })))
+    Ok(At(revision, Json(KvImport { id: wide(reply.kv_number()?) })))
 }
 
 /// Adds keys or leases to an import.

@@ -215,7 +215,7 @@ mod tests {
                 "expired" => Event::ServerExpired { server, machine, token, silent_ms: 3_000 },
                 "failover" => Event::ServerAssigned { server, machine, token, cause: Cause::MachineLost, fence: None },
                 "moved" => Event::ServerAssigned { server, machine, token, cause: Cause::Moved, fence: None },
-                "stopped" => Event::ServerStopped { server, machine, token, why: String::new() },
+                "stopped" => Event::ServerStopped { server, machine, token, why: "".into() },
                 "unwanted" => Event::ServerWanted { server, wanted: Wanted::Stopped },
                 _ => Event::ServerReported { server, machine, token, status: ServerStatus::Running { pid: 1 } },
             };

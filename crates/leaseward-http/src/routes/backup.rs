@@ -58,7 +58,9 @@ async fn list(State(api): State<Api>, _: Freshness, Params(NoParams {}): Params<
             items.push(((file.generation, file.revision, file.at), backup));
         }
         let (up, every) = (node.response.status.is_some(), report.every_ms.map(|ms| Duration::from_millis(ms).into()));
-        nodes.push(NodeBackups { name, up, every, failure: report.failure, copy_failure: report.copy_failure });
+        let [failure, copy_failure] =
+            [report.failure, report.copy_failure].map(|it| it.as_ref().map(ToString::to_string));
+        nodes.push(NodeBackups { name, up, every, failure, copy_failure });
     }
 
     // The nodes' clocks may differ, so the revision says which backup has the most.

@@ -319,7 +319,7 @@ impl Claim {
             match self.api.replica.propose(Command::Withdraw { lease, session, holder }.into()).await {
                 // A node with a stalled disk gets the reply without applying it, and so may miss an earlier grant.
                 Ok(done) => return self.api.local_state().revision() >= done.revision,
-                Err(error @ NotCommitted::Overloaded(_)) if error.is_retryable() && Instant::now() < until => {
+                Err(error @ NotCommitted::Rejected(_)) if error.is_retryable() && Instant::now() < until => {
                     sleep(WITHDRAW_RETRY_INTERVAL).await;
                 }
                 Err(_) => return false,

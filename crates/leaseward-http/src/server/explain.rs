@@ -63,11 +63,11 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             match &assignment.status {
                 status if status.is_suspended() => explanation.because("an operator suspended the server"),
                 status @ ServerStatus::Unhealthy { why, .. } if unit_downtime(status).is_some() => {
-                    explanation.because(why.as_str());
+                    explanation.because(why.to_string());
                 }
                 ServerStatus::Unhealthy { why, .. } => explanation.because(format!("health check failed: {why}")),
                 ServerStatus::Restarting { why } => explanation.because(format!("the process ended: {why}")),
-                ServerStatus::Stuck { why, .. } => explanation.because(why.as_str()),
+                ServerStatus::Stuck { why, .. } => explanation.because(why.to_string()),
                 _ => {}
             }
 
@@ -103,11 +103,11 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             let grace_ms = server_grace_ms(state, name, expired.earned).filter(|_| grace_runs(state, name));
             add_expiry(&mut explanation, expired, grace_ms, leader);
         }
-        Placement::Failed { why } => explanation.because(why.as_str()),
+        Placement::Failed { why } => explanation.because(why.to_string()),
     }
 
     if let Some(record) = retrying(state, name) {
-        explanation.because(record.why.as_str());
+        explanation.because(record.why.to_string());
     }
     if let Some(pin) = failed_move(state, name).and_then(|_| mount_pin(state, name)) {
         explanation.because(format!("the leader does not repeat the move for now: {pin}"));

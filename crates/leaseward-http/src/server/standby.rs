@@ -2,7 +2,6 @@
 //!
 //! Invariant: a check's output ends its string, where the filter for restricted readers removes it.
 
-use leaseward_state::code::join_hook_output;
 use leaseward_state::server::Wanted;
 use leaseward_state::standby::{CheckKind, Standby, check_result};
 use leaseward_state::unit::unit_obstacle;
@@ -11,7 +10,10 @@ use leaseward_state::{MachineName, ServerName, State};
 use super::model::StandbyResult;
 
 fn describe(kind: CheckKind, result: Standby<'_>) -> String {
-    join_hook_output(result.describe(kind), if let Standby::Failed(_, output) = result { output } else { "" })
+    match result {
+        Standby::Failed(failure) => failure.context(format_args!("the {} check failed", kind.name())).to_string(),
+        _ => result.describe(kind),
+    }
 }
 
 /// Returns the result on each machine that should run a server's check.

@@ -73,7 +73,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
 
     let (status_text, pid) = match &server.placement {
         _ if is_reported_failed(state, name, server) => {
-            (format!("being retried: {}", failure_of(state, name).unwrap_or_default()), None)
+            (format!("being retried: {}", failure_of(state, name).cloned().unwrap_or_default()), None)
         }
         Placement::Assigned(assignment) => status(&assignment.status),
         Placement::Unplaced { .. } if is_parked(state, name) => ("stopped until its machine is resumed".into(), None),
@@ -83,7 +83,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
             (format!("instance on {} is fenced", expired.machine), None)
         }
         Placement::Expired(expired) => (format!("instance on {} is not proven dead yet", expired.machine), None),
-        Placement::Failed { why } => (why.clone(), None),
+        Placement::Failed { why } => (why.to_string(), None),
     };
     let status_text = match (link_outage(state, server), state.start_blocker(name)) {
         (Some((_, link)), _) => format!("{status_text}, but {link}"),
@@ -141,7 +141,7 @@ pub(crate) fn readiness(readiness: &Readiness) -> (&'static str, Option<String>)
     match readiness {
         Readiness::Preparing => ("preparing", None),
         Readiness::Ready => ("ready", None),
-        Readiness::Lacking(missing) => ("lacking", Some(missing.clone())),
+        Readiness::Lacking(missing) => ("lacking", Some(missing.to_string())),
     }
 }
 
@@ -156,7 +156,7 @@ fn failure(failure: &leaseward_state::server::FailedAttempt) -> model::ServerFai
         machine: failure.machine.to_string(),
         token: failure.token.into(),
         attempt: failure.attempt,
-        why: failure.why.clone(),
+        why: failure.why.to_string(),
         machine_lost: failure.machine_lost,
     }
 }

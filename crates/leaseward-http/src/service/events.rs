@@ -26,7 +26,7 @@ pub(crate) fn describe(event: &ServiceEvent) -> (String, Value) {
         ServiceChange::HostExited => ("host_exited", format!("its host {host} exited")),
         ServiceChange::Deactivating(reason) => ("deactivating", format!("deactivating on {host}: {reason}")),
         ServiceChange::Fencing(reason) => ("fencing", format!("killing {host}: {reason}")),
-        ServiceChange::Inactive(outcome) if server.is_none() => ("round", outcome.clone()),
+        ServiceChange::Inactive(outcome) if server.is_none() => ("round", outcome.to_string()),
         ServiceChange::Inactive(reason) => ("inactive", format!("inactive on {host}: {reason}")),
     };
     data["event"] = json!(kind);

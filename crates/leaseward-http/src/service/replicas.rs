@@ -19,7 +19,7 @@ pub(crate) fn replicas(state: &State, name: &ServiceName) -> Vec<ServiceReplica>
             (Some(reason), _) if host == Some(server) && !record.awaits_record() => {
                 (ReplicaPhase::Primary, format!("the primary; {reason}"))
             }
-            (Some(reason), _) => (ReplicaPhase::Failing, reason.clone()),
+            (Some(reason), _) => (ReplicaPhase::Failing, reason.to_string()),
             _ if host == Some(server) => (ReplicaPhase::Primary, "the primary".to_owned()),
             (_, Some(position)) if it.is_diverged => {
                 (ReplicaPhase::Waiting, format!("became a primary without `activate`, at position {position}"))

@@ -23,7 +23,7 @@ pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> m
         token: failure.token.map(Into::into),
         count: failure.count,
         blocked: failure.blocked,
-        why: failure.why.clone(),
+        why: failure.why.to_string(),
     });
     model::Service {
         name: name.to_string(),

@@ -7,7 +7,7 @@ use axum::response::Response;
 use leaseward_core::internal::check_zone;
 use leaseward_core::timer::run_id;
 use leaseward_state::timer::{Occurrence, StopRun, TimerCommand, TimerExtension, TimerSpec};
-use leaseward_state::{Code, Command, Reply, Revision, TimerName};
+use leaseward_state::{Code, Command, Revision, TimerName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -163,7 +163,7 @@ async fn run(
     write.without_version()?;
     let timer: TimerName = name(&timer)?;
     let (revision, reply) = api.commit_single(&write, TimerCommand::Trigger(timer.clone()).into()).await?;
-    let request = if let Reply::Version(request) = reply { Revision(request) } else { revision };
+    let request = reply.run().unwrap_or(revision);
     Ok(At(revision, Json(RequestedRun { run_id: run_id(&timer, Occurrence::Manual(request)) })))
 }
 
@@ -207,9 +207,9 @@ async fn stop(
     let timer: TimerName = name(&timer)?;
     let run = params.run.map(|id| occurrence(&timer, &id)).transpose()?;
     let (revision, reply) = api.commit_single(&write, StopRun { timer: timer.clone(), run }.into()).await?;
-    let Reply::Version(began) = reply else { return Ok(At(revision, Json(StoppedRun { run_id: None }))) };
+    let Some(began) = reply.run() else { return Ok(At(revision, Json(StoppedRun { run_id: None }))) };
     let state = api.state_after(revision, "the stop")?;
-    Ok(At(revision, Json(StoppedRun { run_id: Some(view::run_at(&state, &timer, Revision(began))) })))
+    Ok(At(revision, Json(StoppedRun { run_id: Some(view::run_at(&state, &timer, began)) })))
 }
 
 /// Pauses a timer.

@@ -373,7 +373,7 @@ fn completion(action: Action<'_>, id: Revision, event: &Event) -> Option<Complet
             }
         }
         (Action::Stop(_), _) => None,
-        (_, Event::ServerFailed { why, .. }) => failed(why.clone()),
+        (_, Event::ServerFailed { why, .. }) => failed(why.to_string()),
         (_, Event::ServerRemoved { .. }) => failed("the server was removed".into()),
         _ => None,
     }

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::pin::pin;
 
 use leaseward_os::spawn_blocking;
-use leaseward_state::FencingToken;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Hook, HookStep};
+use leaseward_state::{Failure, FencingToken};
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -56,7 +56,7 @@ pub async fn run_fence_until(
     hook: &Hook,
     dir: &Path,
     cancelled: impl Future<Output = ()>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let (server, step) = (target.server, HookStep::Fence);
     let (log, record) = (dir.join(format!("{server}.fence")), dir.join(format!("{server}.hook")));
     let (cancel, until) = watch::channel(BootInstant(u64::MAX));
@@ -86,7 +86,7 @@ pub fn fence_check(hook: &Hook) -> Option<Hook> {
 ///
 /// # Errors
 /// Why the hook could not cut the machine off from this node.
-pub async fn run_fence_check(target: FenceTarget<'_>, check: &Hook, dir: &Path) -> Result<(), String> {
+pub async fn run_fence_check(target: FenceTarget<'_>, check: &Hook, dir: &Path) -> Result<(), Failure> {
     let server = target.server;
     let (log, record) = (dir.join(format!("{server}.check")), dir.join(format!("{server}.checking")));
     let environment = target.environment("fence_check", FencingToken(0));

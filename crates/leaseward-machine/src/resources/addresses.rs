@@ -5,6 +5,7 @@
 //! - An unconfirmed release is a failure, and the server's exit is not reported until the release succeeds.
 
 use futures_util::future::join_all;
+use leaseward_state::Failure;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{FenceLevel, FloatingAddress, HookStep};
 
@@ -64,7 +65,7 @@ impl ServerResources {
                 continue;
             }
             let outcome = if error.is_retryable() { HookOutcome::Transient } else { HookOutcome::WrongHere };
-            return Err(StepFailure::new(HookStep::AddressAdd, outcome, format!("{}: {error}", error.code())));
+            return Err(StepFailure::new(HookStep::AddressAdd, outcome, Failure::coded(error.code(), &error)));
         }
     }
 
@@ -75,7 +76,7 @@ impl ServerResources {
         }
         let Some(server) = self.server() else { return Ok(()) };
         let to_failure = |error: AddressError| {
-            StepFailure::new(HookStep::AddressDel, HookOutcome::Transient, format!("{}: {error}", error.code()))
+            StepFailure::new(HookStep::AddressDel, HookOutcome::Transient, Failure::coded(error.code(), &error))
         };
         self.addresses.release(&server).await.map_err(to_failure)?;
         self.addresses.check_released(&server, &self.spec.addresses).map_err(to_failure)

@@ -10,9 +10,9 @@
 use std::path::{Path, PathBuf};
 
 use leaseward_os::spawn_blocking;
-use leaseward_state::code::{join_hook_output, split_hook_output};
+use leaseward_state::Failure;
 use leaseward_state::server::{HookStep, Mount};
-use leaseward_state::text::{public_reason, without_credentials};
+use leaseward_state::text::without_credentials;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -133,7 +133,7 @@ impl ServerResources {
                 let options = [&["remount".to_owned(), "rw".to_owned()], &mount.options[..]].concat();
                 let command = mount_command(&Mount { options, ..mount.clone() });
                 if let Err(StepFailure { why, .. }) = self.run_builtin(HookStep::Mount, command, Some(until)).await {
-                    warn!(server = %self.order.server, at = mount.at, why = public_reason(&why), "the mount keeps its earlier options");
+                    warn!(server = %self.order.server, at = mount.at, why = why.public(), "the mount keeps its earlier options");
                 }
             }
         }
@@ -334,8 +334,8 @@ impl ServerResources {
             remaining -= 1;
             let command = vec!["umount".to_owned(), at.to_string_lossy().into_owned()];
             if let Err(failure) = self.run_builtin(HookStep::Unmount, command, None).await {
-                let (reason, output) = split_hook_output(&failure.why);
-                return Err(stuck(join_hook_output(format!("{reason}; {}", holders_of(at).await), output)));
+                let holders = holders_of(at).await;
+                return Err(stuck_at(at, failure.why.map_reason(|reason| format!("{reason}; {holders}"))));
             }
         }
         Ok(points)
@@ -349,8 +349,8 @@ fn shutdown_fault(mounted: &MountEntry) -> Option<String> {
         .then(|| format!("the file system at {} has shut down", mounted.point.display()))
 }
 
-fn stuck_at(at: &Path, reason: String) -> StepFailure {
-    StepFailure::new(HookStep::Unmount, HookOutcome::NeedsFence, format!("{}: {reason}", at.display()))
+fn stuck_at(at: &Path, cause: impl Into<Failure>) -> StepFailure {
+    StepFailure::new(HookStep::Unmount, HookOutcome::NeedsFence, cause.into().context(at.display()))
 }
 
 async fn holders_of(point: &Path) -> String {

@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 
 use leaseward_os::spawn_blocking;
+use leaseward_state::Failure;
 use leaseward_state::server::{HookStep, OcfResource, ServerKind, ServerStatus};
 
 use super::mount::{MountEntry, holders, resolve_point, table};
@@ -17,7 +18,7 @@ use crate::os::storage_probe;
 pub(crate) struct Obstacle {
     /// [`ServerStatus::KILL_STEP`] or [`ServerStatus::DEAD_STORAGE_STEP`].
     pub(crate) step: &'static str,
-    pub(crate) why: String,
+    pub(crate) why: Failure,
 }
 
 /// Probes mounts, each through its path. Returns the mount point of the first dead one, and a description.
@@ -70,8 +71,8 @@ impl ServerResources {
         };
         if let Some((point, why)) = find_dead(mounts).await {
             let held_by = spawn_blocking(move || holders(&point)).await.unwrap_or_default();
-            let cause = if held_by.is_empty() { failure.describe() } else { held_by };
-            return Some(Obstacle { step: ServerStatus::DEAD_STORAGE_STEP, why: format!("{why}; {cause}") });
+            let cause = if held_by.is_empty() { failure.describe() } else { held_by.into() };
+            return Some(Obstacle { step: ServerStatus::DEAD_STORAGE_STEP, why: format!("{why}; {cause}").into() });
         }
 
         // The cleanup has this outcome if it hangs, or if `monitor` still finds the resource.

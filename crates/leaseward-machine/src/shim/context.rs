@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use leaseward_os::SocketPath;
+use leaseward_state::Failure;
 use leaseward_state::server::{Exit, SignalName};
 use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
@@ -67,9 +68,9 @@ pub enum ExecFailure {
     /// The program was certainly not executed.
     #[error("{0}")]
     NotStarted(String),
-    /// The program failed or timed out, or its result is unknown. The text may end with its output.
+    /// The program failed or timed out, or its result is unknown.
     #[error("{0}")]
-    Failed(String),
+    Failed(Failure),
 }
 
 /// The result of an [`Exec`].
@@ -86,13 +87,13 @@ pub struct ExecOutput {
 }
 
 impl ExecOutput {
-    /// Appends the end of the output to a reason.
-    pub(crate) fn explain(&self, reason: String) -> String {
+    /// Returns a failure with the end of the output.
+    pub(crate) fn explain(&self, reason: String) -> Failure {
         files::with_output(reason, &[&self.stdout[..], b"\n", &self.stderr].concat())
     }
 
     /// Fails unless `program` exited with 0.
-    pub(crate) fn require_success(&self, program: &str) -> Result<(), String> {
+    pub(crate) fn require_success(&self, program: &str) -> Result<(), Failure> {
         match self.exit {
             Some(Exit::Code(0)) => Ok(()),
             Some(exit) => Err(self.explain(format!("{program}: {exit}"))),

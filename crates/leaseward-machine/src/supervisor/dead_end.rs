@@ -37,7 +37,7 @@ impl DeadEnd {
             return;
         };
         let is_stuck = self.dying.get_or_insert(ProgressWatch::new(mark, now)).is_stuck(mark, now, KILL_TIMEOUT);
-        self.survivors = is_stuck.then_some(Obstacle { step: ServerStatus::KILL_STEP, why });
+        self.survivors = is_stuck.then_some(Obstacle { step: ServerStatus::KILL_STEP, why: why.into() });
     }
 
     /// Records what is behind the last failure of the teardown.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::Backoff;
+use leaseward_state::Failure;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerOptions, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -37,15 +38,15 @@ pub(crate) enum Verdict {
     /// No change.
     Unchanged,
     /// The first failure after a success.
-    FirstFailure(String),
+    FirstFailure(Failure),
     /// The server must be stopped. Repeated for each later failure.
-    Hung(String),
+    Hung(Failure),
     /// As [`Self::Hung`], and a restart on this machine would not help.
-    Unfit(String),
+    Unfit(Failure),
     /// As [`Self::Hung`], and the stop must not be left to a unit that has no timeout.
-    HungUnit(String),
+    HungUnit(Failure),
     /// The server is out of service, but must not be stopped for that.
-    Unavailable(String),
+    Unavailable(Failure),
 }
 
 /// A background task's message to the event loop, about one run.
@@ -58,7 +59,7 @@ pub(super) enum Notice {
     /// The result of an attempt to tear down the server's resources, and what is behind a failure.
     TeardownDone(Result<(), StepFailure>, Option<Obstacle>),
     TeardownDue,
-    Checked(Result<(), String>, Verdict),
+    Checked(Result<(), Failure>, Verdict),
     /// A mount that had a fault is intact again.
     MountsRestored,
     /// A daemon has started, with this main process.
@@ -92,13 +93,13 @@ pub(super) struct Entry {
     /// The number of the current run. Notices with another number are ignored.
     pub(super) run: u64,
     pub(super) state: State,
-    pub(super) last_check: Option<Result<(), String>>,
+    pub(super) last_check: Option<Result<(), Failure>>,
     /// The proof of the last exit.
     pub(super) certificate: Option<Certificate>,
     /// Set once a caller has requested a stop. The server is not restarted then.
     pub(super) stop: Option<StopMode>,
     /// Why the supervisor stopped this run, or why the run failed.
-    pub(super) failure_reason: Option<String>,
+    pub(super) failure_reason: Option<Failure>,
     /// Whether the server is hung but paused, and that has been reported.
     pub(super) hang_reported: bool,
     /// Whether a retry can succeed, after a start step or a health check has failed.
@@ -270,7 +271,7 @@ impl Entry {
     }
 
     /// Returns why the teardown of a dead server is failing, if it is.
-    pub(super) fn stuck(&self) -> Option<String> {
+    pub(super) fn stuck(&self) -> Option<Failure> {
         match &self.state {
             State::Ending { stuck, .. } => stuck.as_ref().map(StepFailure::describe),
             _ => None,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::{Backoff, spawn_blocking};
+use leaseward_state::Failure;
 use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -34,7 +35,7 @@ impl HealthTracker {
     }
 
     /// Records the result of one check, made at `age` after the server's start.
-    pub(crate) fn record(&mut self, check_result: Result<(), String>, age: Duration) -> Verdict {
+    pub(crate) fn record(&mut self, check_result: Result<(), Failure>, age: Duration) -> Verdict {
         match check_result {
             Ok(()) => {
                 let has_changed = !self.ready || self.misses > 0;
@@ -46,17 +47,17 @@ impl HealthTracker {
                 if age < limit {
                     return Verdict::Unchanged;
                 }
-                Verdict::Hung(format!(
-                    "timed out after {} ms waiting for the server to become ready: {reason}",
+                Verdict::Hung(reason.context(format_args!(
+                    "timed out after {} ms waiting for the server to become ready",
                     limit.as_millis()
-                ))
+                )))
             }
             Err(reason) => {
                 self.misses += 1;
                 match self.misses {
-                    1 if self.misses_max == 1 => Verdict::Hung(format!("health check failed: {reason}")),
+                    1 if self.misses_max == 1 => Verdict::Hung(reason.context("health check failed")),
                     n if n >= self.misses_max => {
-                        Verdict::Hung(format!("{n} consecutive health checks failed: {reason}"))
+                        Verdict::Hung(reason.context(format_args!("{n} consecutive health checks failed")))
                     }
                     1 => Verdict::FirstFailure(reason),
                     _ => Verdict::Unchanged,
@@ -114,7 +115,8 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
         if plan.unit.as_ref().is_some_and(|unit| unit.inherited().start) {
             continue;
         }
-        let reason = format!("timed out after {} ms waiting for {awaited}", plan.start_timeout.as_millis());
+        let reason =
+            Failure::from(format!("timed out after {} ms waiting for {awaited}", plan.start_timeout.as_millis()));
         notify(Notice::Checked(Err(reason.clone()), Verdict::Hung(reason))).await;
     }
     let Some(check) = plan.check else {
@@ -163,7 +165,7 @@ pub(super) async fn watch_mounts(resources: ServerResources, mut notify: impl As
     loop {
         sleep(MOUNT_CHECK_INTERVAL).await;
         let resources = Arc::clone(&resources);
-        let fault = spawn_blocking(move || resources.mount_fault()).await.unwrap_or_default();
+        let fault = spawn_blocking(move || resources.mount_fault()).await.unwrap_or_default().map(Failure::from);
         match (std::mem::replace(&mut had_fault, fault.is_some()), fault) {
             (_, Some(reason)) => notify(Notice::Checked(Err(reason.clone()), Verdict::Unfit(reason))).await,
             (true, None) => notify(Notice::MountsRestored).await,
@@ -183,15 +185,15 @@ mod tests {
     fn server_is_ready_once_unhealthy_at_the_first_miss_and_hung_at_the_last() {
         let check = HealthCheck { probe: Probe::Process, interval_ms: 1, timeout_ms: 1, misses: 3 };
         let mut starting = HealthTracker::new(&check, Some(Duration::from_secs(1)));
-        let bad = || Err("no".to_owned());
+        let bad = || Err("no".into());
         let early = Duration::ZERO;
         assert_eq!(starting.record(bad(), early), Verdict::Unchanged);
         assert_eq!(starting.record(Ok(()), early), Verdict::Healthy);
         assert_eq!(starting.record(Ok(()), early), Verdict::Unchanged);
-        assert_eq!(starting.record(bad(), early), Verdict::FirstFailure("no".to_owned()));
+        assert_eq!(starting.record(bad(), early), Verdict::FirstFailure("no".into()));
         assert_eq!(starting.record(bad(), early), Verdict::Unchanged);
         assert_eq!(starting.record(Ok(()), early), Verdict::Healthy);
-        assert_eq!(starting.record(bad(), early), Verdict::FirstFailure("no".to_owned()));
+        assert_eq!(starting.record(bad(), early), Verdict::FirstFailure("no".into()));
         assert_eq!(starting.record(bad(), early), Verdict::Unchanged);
         assert_matches!(starting.record(bad(), early), Verdict::Hung(_));
         let mut timed_out = HealthTracker::new(&check, Some(Duration::from_secs(1)));

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::{TaskSet, spawn_blocking};
+use leaseward_state::Failure;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -94,7 +95,7 @@ pub(super) enum Command {
     PassMounts(ServerName, FencingToken, Option<FencingToken>),
     AllStuck(oneshot::Sender<Vec<(ServerName, FencingToken)>>),
     Status(oneshot::Sender<Vec<ServerReport>>),
-    Stuck(ServerName, oneshot::Sender<Option<String>>),
+    Stuck(ServerName, oneshot::Sender<Option<Failure>>),
     Guard(Option<(PathBuf, Duration)>, oneshot::Sender<Result<Option<Duration>, String>>),
     StopLead(Duration),
     Act(ServerName, FencingToken, Action),

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_os::TaskSet;
+use leaseward_state::Failure;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 use leaseward_state::text::program_name;
@@ -28,12 +29,12 @@ impl Supervisor {
     ///
     /// # Errors
     /// What this machine lacks, or why the hook failed.
-    pub async fn prepare(&self, server: &ServerName, spec: &ServerSpec, token: FencingToken) -> Result<(), String> {
+    pub async fn prepare(&self, server: &ServerName, spec: &ServerSpec, token: FencingToken) -> Result<(), Failure> {
         let config: &Arc<SupervisorConfig> = &self.config;
         if let Some(program) = program(spec)
             && !is_executable(&program, spec)
         {
-            return Err(format!("program {} is missing or not executable", program_name(&[program])));
+            return Err(format!("program {} is missing or not executable", program_name(&[program])).into());
         }
         for address in &spec.addresses {
             self.addresses.interface_of(address).await.map_err(|error| error.to_string())?;

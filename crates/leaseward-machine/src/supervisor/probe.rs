@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leaseward_os::{Account, clean_command, kill_group, spawn_blocking};
+use leaseward_state::Failure;
 use leaseward_state::server::{CheckContext, HealthCheck, Probe, ServerKind, ServerSpec};
 use leaseward_state::text::{program_name, without_credentials};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -143,7 +144,7 @@ impl Prober {
     }
 
     /// Checks once; `Err` says what failed. Cancel safe: a command is killed with its group.
-    pub(super) async fn probe(&mut self, check: &HealthCheck) -> Result<(), String> {
+    pub(super) async fn probe(&mut self, check: &HealthCheck) -> Result<(), Failure> {
         let limit = Duration::from_millis(check.timeout_ms.max(1));
         match &check.probe {
             Probe::Process => {
@@ -167,7 +168,7 @@ impl Prober {
     }
 
     /// Runs the `monitor` action of an OCF resource. The exit of any other server is seen without a check.
-    async fn monitor(&mut self, limit: Duration) -> Result<(), String> {
+    async fn monitor(&mut self, limit: Duration) -> Result<(), Failure> {
         let Some(action) = ocf::action(&self.host.order.server, &self.host.spec, "monitor", limit) else {
             return Ok(());
         };
@@ -183,7 +184,7 @@ impl Prober {
 
     /// Runs a command in the server's context. Until it has passed there once, a failure is repeated on the host, where
     /// the baseline release ran it.
-    async fn choose_context(&mut self, argv: &[String], limit: Duration) -> Result<(), String> {
+    async fn choose_context(&mut self, argv: &[String], limit: Duration) -> Result<(), Failure> {
         let Err(reason) = self.command(CheckContext::Server, argv, limit).await else {
             self.context = Some(CheckContext::Server);
             return Ok(());
@@ -199,27 +200,27 @@ impl Prober {
         Ok(())
     }
 
-    async fn command(&self, context: CheckContext, argv: &[String], limit: Duration) -> Result<(), String> {
+    async fn command(&self, context: CheckContext, argv: &[String], limit: Duration) -> Result<(), Failure> {
         let program = argv.first().map(|_| program_name(argv)).ok_or("the command is empty")?;
         within(limit, async {
             if context == CheckContext::Server {
                 let command = Exec { is_check: true, ..Exec::new(argv.to_vec(), limit) };
                 match self.server.call::<ExecOutput>(Call::Exec(command)).await {
                     Ok(output) => return output.require_success(&program),
-                    Err(CallError::Failed(reason)) => return Err(reason),
+                    Err(CallError::Failed(reason)) => return Err(reason.into()),
                     // The baseline release started the server.
                     Err(CallError::NoListener) => {}
                 }
             }
-            run_on_host(argv, &self.host, self.pid).await
+            run_on_host(argv, &self.host, self.pid).await.map_err(Failure::from)
         })
         .await
     }
 }
 
-async fn within(limit: Duration, check: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-    let timed_out = |_| Err(format!("health check timed out after {} ms", limit.as_millis()));
-    tokio::time::timeout(limit, check).await.unwrap_or_else(timed_out)
+async fn within<E: Into<Failure>>(limit: Duration, check: impl Future<Output = Result<(), E>>) -> Result<(), Failure> {
+    let timed_out = |_| format!("health check timed out after {} ms", limit.as_millis());
+    tokio::time::timeout(limit, check).await.map_err(timed_out)?.map_err(Into::into)
 }
 
 /// Returns why a probe can never succeed as it is written.

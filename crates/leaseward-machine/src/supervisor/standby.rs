@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use leaseward_os::{spawn, spawn_blocking};
+use leaseward_state::Failure;
 use leaseward_state::server::HookStep;
 use leaseward_state::standby::{CheckKind, StandbyOrder};
 use leaseward_state::text::program_name;
@@ -31,11 +32,11 @@ impl Supervisor {
     ///
     /// # Errors
     /// Why the check failed, with the end of its output.
-    pub async fn check_standby(&self, order: &StandbyOrder) -> Result<(), String> {
+    pub async fn check_standby(&self, order: &StandbyOrder) -> Result<(), Failure> {
         self.run_check(CheckKind::Standby, order).await
     }
 
-    pub(crate) async fn run_check(&self, kind: CheckKind, order: &StandbyOrder) -> Result<(), String> {
+    pub(crate) async fn run_check(&self, kind: CheckKind, order: &StandbyOrder) -> Result<(), Failure> {
         let StandbyOrder { server, check, .. } = order;
         let mut environment = order.variables.clone();
         environment.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());

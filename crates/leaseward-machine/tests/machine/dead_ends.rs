@@ -64,7 +64,7 @@ async fn needs_reset(events: &mut Receiver<SupervisorEvent>, expected: &str) -> 
         match next(events).await.1 {
             SupervisorEventKind::NeedsReset { step, why } => {
                 assert_eq!(step, expected, "{why}");
-                return why;
+                return why.to_string();
             }
             SupervisorEventKind::Exited { restarts_in: None, .. } => panic!("the instance has ended"),
             _ => {}

@@ -100,14 +100,14 @@ async fn busy_mount_blocks_the_stop_and_reports_its_holder() {
     let (_, SupervisorEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
         panic!("not stuck")
     };
-    assert!(why.contains(&format!("{} (sleep)", holder.0.id())) && why.contains(&at), "{why}");
+    assert!(why.to_string().contains(&format!("{} (sleep)", holder.0.id())) && why.to_string().contains(&at), "{why}");
     let [status] = supervisor.status().await.unwrap().try_into().unwrap();
     assert!(status.certificate.is_none() && mounted(&at).len() == 1, "{status:?}");
     // A corrected hook does not replace the proof.
     let mut spec = shell("exec sleep 60");
     add_hooks(&mut spec, &[HookStep::Unmount], "true");
     supervisor.correct(server_name(), TOKEN, spec).await;
-    while !matches!(next(&mut events).await.1, SupervisorEventKind::Stuck { why, .. } if why.contains("still mounted"))
+    while !matches!(next(&mut events).await.1, SupervisorEventKind::Stuck { why, .. } if why.to_string().contains("still mounted"))
     {
     }
     supervisor.correct(server_name(), TOKEN, sleeper(&at)).await;
@@ -183,7 +183,7 @@ async fn disk_is_released_despite_mount_copies_in_later_servers() {
     let Error::Hook { step: HookStep::Mount, outcome: HookOutcome::WrongHere, why, .. } = &error else {
         panic!("{error:?}")
     };
-    assert!(why.contains("foreign is mounted there"), "{why}");
+    assert!(why.to_string().contains("foreign is mounted there"), "{why}");
     assert_eq!(mounted(&at).len(), 1);
     supervisor.stop(&other, TOKEN, StopMode::Force).await.unwrap();
 }
@@ -250,7 +250,7 @@ async fn moved_mount_is_unmounted_at_its_new_path() {
         let (_, SupervisorEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
             panic!("not stuck")
         };
-        assert!(why.contains(&now_at), "{why}");
+        assert!(why.to_string().contains(&now_at), "{why}");
         drop(holder);
         timeout(WAIT_MAX, stop).await.unwrap().unwrap();
         assert_eq!((mounted(&now_at), mounted(&at).len()), (vec![], usize::from(foreign)));
@@ -289,7 +289,7 @@ async fn unrecorded_mount_that_may_be_the_servers_keeps_the_stop_waiting() {
         let (_, SupervisorEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
             panic!("not stuck")
         };
-        assert!(why.contains(&format!("may be {origin}")) && mounted(&at).len() == 1, "{why}");
+        assert!(why.to_string().contains(&format!("may be {origin}")) && mounted(&at).len() == 1, "{why}");
         run("umount", &[&at]);
         timeout(WAIT_MAX, stop).await.unwrap().unwrap();
         exited(&mut events).await;
@@ -437,7 +437,7 @@ async fn stop_waits_for<F: FnOnce()>(reason: &str, keep: impl FnOnce(&str, Strin
     let (_, SupervisorEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
         panic!("not stuck")
     };
-    assert!(why.contains(reason) && !stop.is_finished(), "{why}");
+    assert!(why.to_string().contains(reason) && !stop.is_finished(), "{why}");
     release();
     timeout(WAIT_MAX, stop).await.unwrap().unwrap().unwrap();
 }

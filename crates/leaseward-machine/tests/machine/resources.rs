@@ -174,7 +174,7 @@ async fn failed_start_is_rolled_back_and_reports_the_cause() {
     let Error::Hook { step: HookStep::PreStart, outcome: HookOutcome::WrongHere, why, .. } = &error else {
         panic!("{error:?}")
     };
-    assert!(why.contains("exit 2") && why.contains("this disk is not mine"), "{why}");
+    assert!(why.to_string().contains("exit 2") && why.to_string().contains("this disk is not mine"), "{why}");
     assert_eq!(error.code(), "LW0360");
     assert_eq!((mounted(&at), lines(&steps)), (vec![], vec!["pre_start".to_owned(), "post_stop".to_owned()]));
     let failed = || (lines(&state) == ["FAILED_NOT_RESTARTABLE:N:Y"]).then_some(());
@@ -217,7 +217,7 @@ async fn hung_hook_is_killed_with_its_process_tree() {
     let (supervisor, _, mut events) = supervise(&fixture).await;
     let error = supervisor.start(order(spec.clone())).await.unwrap_err();
     let Error::Hook { outcome: HookOutcome::Transient, why, .. } = &error else { panic!("{error:?}") };
-    assert!(why.contains("timed out"), "{why}");
+    assert!(why.to_string().contains("timed out"), "{why}");
     let hook_pids: Vec<u32> = lines(&pids).iter().map(|pid| pid.parse().unwrap()).collect();
     assert_eq!(hook_pids.len(), 3, "{hook_pids:?}");
     assert!(hook_pids.iter().all(|pid| !is_alive(*pid)), "{hook_pids:?}");
@@ -325,7 +325,7 @@ async fn outcome_of_a_failed_hook_decides_the_retry() {
     let expected = ["3: started", "3: post_start cannot succeed on this machine", "3: signal 15"];
     assert_eq!(event_summaries(&mut events, "signal 15").await, expected);
     let (_, SupervisorEventKind::GaveUp { why, .. }) = next(&mut events).await else { panic!("not given up") };
-    assert!(why.contains("post_start") && why.contains("not registered"), "{why}");
+    assert!(why.to_string().contains("post_start") && why.to_string().contains("not registered"), "{why}");
 }
 
 #[tokio::test]
@@ -341,7 +341,10 @@ async fn limits_are_enforced_or_the_server_is_not_started() {
         Err(other) => panic!("{other:?}"),
     };
     if let Some(why) = refused {
-        assert!(why.contains("cannot enforce resource limits") && why.contains("Delegate=yes"), "{why}");
+        assert!(
+            why.to_string().contains("cannot enforce resource limits") && why.to_string().contains("Delegate=yes"),
+            "{why}"
+        );
         left_out!("limits in force: {why}");
         return;
     }
@@ -402,7 +405,7 @@ async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
     event_summaries(&mut events, "ready").await;
     tokio::spawn(async move { supervisor.stop(&server_name(), TOKEN, StopMode::Force).await });
     let (_, SupervisorEventKind::Stuck { why, .. }) = next(&mut events).await else { panic!("not stuck") };
-    assert!(why.contains("exit 4"), "{why}");
+    assert!(why.to_string().contains("exit 4"), "{why}");
 }
 
 #[tokio::test]

@@ -84,7 +84,7 @@ pub(crate) async fn event_summaries(events: &mut Receiver<SupervisorEvent>, last
                 Some(wait) => format!("{exit}, again in {}", wait.as_millis()),
                 None => exit.to_string(),
             },
-            SupervisorEventKind::Failed { why } => why,
+            SupervisorEventKind::Failed { why } => why.to_string(),
             SupervisorEventKind::GaveUp { .. } => "gave up".to_owned(),
             SupervisorEventKind::DeadlinePassed { .. } => "deadline passed".to_owned(),
             SupervisorEventKind::HookFailed { step, outcome, .. } => format!("{} {outcome}", step.name()),

@@ -119,7 +119,7 @@ pub(crate) fn has_priority(command: &Command) -> bool {
 }
 
 pub(crate) fn overloaded() -> NotCommitted {
-    NotCommitted::Overloaded("too many proposals are queued".into())
+    NotCommitted::Rejected("too many proposals are queued".into())
 }
 
 /// The proposals that wait for a batch.
@@ -328,7 +328,7 @@ mod tests {
         assert_eq!((batch.len(), &batch[0].request), (BATCH_COMMANDS_MAX, &server_report()));
         assert_eq!((&batch[1].request, &batch[2].request), (&internal(), &ordinary(10_000)));
         for refused in old {
-            assert_matches!(refused.await, Ok(Err(NotCommitted::Overloaded(_))));
+            assert_matches!(refused.await, Ok(Err(NotCommitted::Rejected(_))));
         }
         drop((new, report, expiry));
     }

@@ -101,7 +101,7 @@ impl Leader<'_> {
                     }
                     Some(Job::Write(content, done)) => match self.payload(content) {
                         Ok(payload) => write = Some((payload, done)),
-                        Err(reason) => drop(done.send(Err(NotCommitted::Overloaded(reason.into())))),
+                        Err(reason) => drop(done.send(Err(NotCommitted::Rejected(reason.into())))),
                     },
                     Some(Job::Snapshot(observed, index, chunk_count)) => {
                         self.tables.switch_snapshot(&observed, index, chunk_count).await?;

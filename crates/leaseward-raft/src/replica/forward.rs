@@ -19,11 +19,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use leaseward_state::Failure;
 use leaseward_state::command::{check_names, is_decodable, is_key_traffic};
 use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
-use leaseward_state::{Code, Command, Request, RequestKey, Revision, Term};
+use leaseward_state::{Code, Command, Failure, Request, RequestKey, Revision, Term};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -73,7 +72,7 @@ impl Replica {
     /// Returns a state with every write that was acknowledged to any client before this call.
     ///
     /// # Errors
-    /// [`NotCommitted::NoLeader`] if no leader confirms its leadership in time; [`NotCommitted::Overloaded`] at once if
+    /// [`NotCommitted::NoLeader`] if no leader confirms its leadership in time; [`NotCommitted::Rejected`] at once if
     /// this node is quarantined or removed (`LW0603`).
     pub async fn read(&self) -> Result<Published, NotCommitted> {
         self.parts.forwarder.read().await
@@ -315,8 +314,8 @@ impl Forwarder {
                     self.catch_up(&committed, until).await;
                     return Ok(committed);
                 }
-                Err(NotCommitted::Overloaded(reason)) if !maybe_appended => {
-                    return Err(NotCommitted::Overloaded(reason));
+                Err(NotCommitted::Rejected(reason)) if !maybe_appended => {
+                    return Err(NotCommitted::Rejected(reason));
                 }
                 Err(NotCommitted::Unknown) => maybe_appended = true,
                 Err(_) => {}

@@ -91,13 +91,13 @@ impl Log {
         }
     }
 
-    /// Commits a membership change. [`NotCommitted::Overloaded`] gives the reason for a refusal.
+    /// Commits a membership change. [`NotCommitted::Rejected`] gives the reason for a refusal.
     pub(crate) async fn change_members(&self, change: ChangeMembers<NodeId, NodeInfo>) -> Result<(), NotCommitted> {
         match self {
             Self::Raft(log) => log.raft.change_membership(change, true).await.map(drop).map_err(|error| match error {
                 // Its entry may be in the log already, and the next leader may commit it.
                 RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NotCommitted::Unknown,
-                error => NotCommitted::Overloaded(error.to_string().into()),
+                error => NotCommitted::Rejected(error.to_string().into()),
             }),
             Self::Database(log) => log.write(Write::Members(change)).await.map(drop),
         }

@@ -38,7 +38,7 @@ fn refused(response: &RpcResponse) -> &str {
 
 async fn refusal(node: &Replica, request: Request) -> String {
     match node.propose(request).await {
-        Err(NotCommitted::Overloaded(reason)) => reason.to_string(),
+        Err(NotCommitted::Rejected(reason)) => reason.to_string(),
         other => panic!("{other:?}"),
     }
 }

@@ -108,7 +108,7 @@ pub(crate) fn records() -> Vec<Record> {
             })),
             pins: BTreeMap::from([(None, pin())]),
             resync: BTreeMap::from([(machine(), 7)]),
-            bad: BTreeMap::from([(2, "w".into())]),
+            bad: BTreeMap::from([(2, leaseward_state::Failure::from("w").into())]),
         }),
         Record::Version(Arc::new(Version {
             number: 1,

@@ -72,8 +72,8 @@ pub(crate) fn rollout_steps() -> Vec<RolloutStep> {
     let reason = || "w".to_owned();
     vec![
         RolloutStep::Release(vec![machine()]),
-        RolloutStep::Halt(reason()),
-        RolloutStep::RollBack(reason()),
+        RolloutStep::Halt(reason().into()),
+        RolloutStep::RollBack(reason().into()),
         RolloutStep::Finish,
     ]
 }
@@ -83,9 +83,9 @@ pub(crate) fn rollout_changes() -> Vec<RolloutChange> {
     vec![
         RolloutChange::Begun,
         RolloutChange::Released(vec![machine()]),
-        RolloutChange::Halted(reason()),
+        RolloutChange::Halted(reason().into()),
         RolloutChange::Resumed(reason()),
-        RolloutChange::RolledBack(reason()),
+        RolloutChange::RolledBack(reason().into()),
         RolloutChange::Finished,
     ]
 }

@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::failure::Failure;
 use crate::name::SetName;
 use crate::token::{Revision, UnixMillis};
 
@@ -28,7 +29,7 @@ pub struct RejectedVersion {
     /// The version number within the set.
     pub version: u64,
     /// The reason, for the operator.
-    pub why: String,
+    pub why: Failure,
 }
 
 /// A program's last reported status.

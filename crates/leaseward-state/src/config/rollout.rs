@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Version;
 use super::spec::SetSpec;
+use crate::failure::Failure;
 use crate::name::MachineName;
 use crate::token::{Revision, UnixMillis};
 
@@ -24,7 +25,7 @@ pub struct Rollout {
     /// Members whose failure an operator has acknowledged and skipped.
     pub forgiven: BTreeSet<MachineName>,
     /// The reason for the halt, if the rollout is halted.
-    pub halted: Option<String>,
+    pub halted: Option<Failure>,
     /// When the last step was taken, by the proposer's clock. For display.
     pub stepped_at: UnixMillis,
     /// The entry of the last step.
@@ -37,9 +38,9 @@ pub enum RolloutStep {
     /// Releases the version to these members.
     Release(Vec<MachineName>),
     /// Halts the rollout until an operator acts.
-    Halt(String),
+    Halt(Failure),
     /// Rolls all members back to the base's content, as a new version.
-    RollBack(String),
+    RollBack(Failure),
     /// Ends the rollout, which has reached all members.
     Finish,
 }

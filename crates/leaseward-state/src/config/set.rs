@@ -10,6 +10,7 @@ use super::{MemberSync, Version};
 use crate::config::render_inputs::ReportContext;
 use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
+use crate::failure::Failure;
 use crate::name::MachineName;
 use crate::token::Revision;
 
@@ -43,7 +44,16 @@ pub struct ConfigSet {
     /// How often an operator requested a resync.
     pub resync: BTreeMap<MachineName, u64>,
     /// Versions whose rollout failed, with the reasons.
-    pub bad: BTreeMap<u64, String>,
+    pub bad: BTreeMap<u64, BadVersion>,
+}
+
+/// Why a set may not go back to a version.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BadVersion {
+    /// Its rollout was rolled back.
+    RolledBack(Failure),
+    /// A backup omits it, because its content was missing.
+    Omitted,
 }
 
 impl ConfigSet {

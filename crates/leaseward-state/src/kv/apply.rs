@@ -10,12 +10,13 @@ use super::audit::{NAMED_MAX, Write, record_each, record_folded};
 use super::command::KvCommand;
 use super::error::KvError;
 use super::history::END;
-use super::reply::{TxnOutcome, number};
+use super::reply::TxnOutcome;
 use super::spec::{KeyRange, KeyValue};
 use super::txn::{Op, Put, Txn};
 use super::{ClientUrl, KvStore};
 use crate::audit::Principal;
 use crate::command::Outcome;
+use crate::command::Reply;
 use crate::feature::{KEY_OWNERS, KEYS, SAFE_DEFAULTS};
 use crate::limits::keys::{QUOTA_BYTES_MAX, RESERVE_SHARE, RESERVE_THRESHOLD_BYTES};
 use crate::limits::{RESTORE_SKIPPED_REVISIONS, TEXT_BYTES_MAX};
@@ -69,7 +70,7 @@ fn execute(state: &mut State, command: &KvCommand, token: Option<&TokenName>, wr
             }
             state.kv.urls.set(node, ClientUrl { url });
         }
-        KvCommand::BeginImport => return import::begin(state).map(number),
+        KvCommand::BeginImport => return import::begin(state).map(Reply::from_kv_number),
         KvCommand::Import { id, step } => import::step(state, *id, step)?,
         _ if state.kv.head.import.is_some() => return Err(KvError::Importing.into()),
         KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) => {
@@ -79,7 +80,7 @@ fn execute(state: &mut State, command: &KvCommand, token: Option<&TokenName>, wr
             state.check_fence(lease, *given)?;
             return Ok(transact(state, txn, token, writes)?.reply());
         }
-        KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl, token).map(number),
+        KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl, token).map(Reply::from_kv_number),
         KvCommand::Revoke { id } => {
             writes.extend(state.kv.lease_keys(*id).take(NAMED_MAX + 1).map(Write::deletion));
             leases::revoke(state, *id)?;
@@ -87,7 +88,7 @@ fn execute(state: &mut State, command: &KvCommand, token: Option<&TokenName>, wr
         KvCommand::Compact { revision } => compact::compact(&mut state.kv, *revision)?,
         KvCommand::Sweep => compact::sweep_on_request(state),
     }
-    Ok(number(state.kv.revision()))
+    Ok(Reply::from_kv_number(state.kv.revision()))
 }
 
 fn transact(

@@ -1,14 +1,12 @@
-//! The errors of the key-value store, and the released refusals in which replies carry them.
-//!
-//! Invariant: an error that only `apply` can find survives the conversion to a [`Refusal`] and back.
+//! The errors of the key-value store. A reply stores one as a [`Refusal`] (`format/kv_error.rs`).
 
 use serde::{Deserialize, Serialize};
 
 use crate::code::Code;
 use crate::limits::keys::{
-    COMPARED_KEYS_MAX, KEY_LEASES_MAX, KEY_TTL_SECONDS, RESULT_KEYS_MAX, TXN_DEPTH_MAX, TXN_OPS_MAX, TXN_PARTS_MAX,
+    COMPARED_KEYS_MAX, KEY_TTL_SECONDS, RESULT_KEYS_MAX, TXN_DEPTH_MAX, TXN_OPS_MAX, TXN_PARTS_MAX,
 };
-use crate::refusal::{Refusal, not_found};
+use crate::refusal::Refusal;
 
 /// Why a request to the key-value store failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -72,15 +70,6 @@ pub enum KvError {
     Refused(Refusal),
 }
 
-const KEY: &str = "key";
-const LEASE: &str = "key-lease";
-const LEASES: &str = "key leases";
-const HISTORY: &str = "key-history-before";
-const FUTURE: &str = "key-history-after";
-const QUOTA: &str = "bytes of keys";
-const OPS: &str = "operations per list, or another limit of a transaction,";
-const IMPORT: &str = "key-import";
-
 impl KvError {
     /// Returns the stable code of its page.
     #[must_use]
@@ -92,45 +81,5 @@ impl KvError {
             Self::ResultUnavailable => Code::OutcomeUnknown.as_str(),
             other => Refusal::from(other.clone()).code(),
         }
-    }
-}
-
-impl From<KvError> for Refusal {
-    fn from(error: KvError) -> Self {
-        match error {
-            KvError::KeyNotFound => not_found(KEY, "to-update"),
-            KvError::LeaseNotFound(id) => not_found(LEASE, id),
-            KvError::Compacted(revision) => not_found(HISTORY, revision),
-            KvError::FutureRevision(revision) => not_found(FUTURE, revision),
-            KvError::LeaseExists(id) => Self::Exists { kind: LEASE.into(), name: id.to_string() },
-            KvError::TooManyLeases => Self::TooMany { what: LEASES.into(), max: KEY_LEASES_MAX as u64 },
-            KvError::TooManyOps => Self::TooMany { what: OPS.into(), max: TXN_OPS_MAX as u64 },
-            KvError::QuotaExceeded(max) => Self::TooMany { what: QUOTA.into(), max },
-            KvError::Importing => Self::InUse { kind: IMPORT.into(), name: "current".into(), why: error.to_string() },
-            KvError::Refused(refusal) => refusal,
-            other => Self::Invalid(other.to_string()),
-        }
-    }
-}
-
-impl From<Refusal> for KvError {
-    fn from(refusal: Refusal) -> Self {
-        let recognized = match &refusal {
-            Refusal::NotFound { kind, name } => match kind.as_str() {
-                KEY => Some(Self::KeyNotFound),
-                LEASE => name.parse().ok().map(Self::LeaseNotFound),
-                HISTORY => name.parse().ok().map(Self::Compacted),
-                FUTURE => name.parse().ok().map(Self::FutureRevision),
-                _ => None,
-            },
-            Refusal::Exists { kind, name } if kind == LEASE => name.parse().ok().map(Self::LeaseExists),
-            Refusal::TooMany { what, .. } if what == LEASES => Some(Self::TooManyLeases),
-            Refusal::TooMany { what, max } if what == QUOTA => Some(Self::QuotaExceeded(*max)),
-            Refusal::TooMany { what, .. } if what == OPS => Some(Self::TooManyOps),
-            Refusal::Ttl { .. } => Some(Self::TtlTooLarge),
-            Refusal::InUse { kind, .. } if kind == IMPORT => Some(Self::Importing),
-            _ => None,
-        };
-        recognized.unwrap_or(Self::Refused(refusal))
     }
 }

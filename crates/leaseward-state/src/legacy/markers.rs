@@ -75,7 +75,7 @@ pub const UNIT_UPGRADING: &str = "its unit is stopped while a package manager ru
 #[must_use]
 pub fn unit_downtime(status: &ServerStatus) -> Option<&str> {
     let ServerStatus::Unhealthy { why, .. } = status else { return None };
-    (why == UNIT_STOPPED || why == UNIT_UPGRADING).then_some(why)
+    (*why == UNIT_STOPPED.into() || *why == UNIT_UPGRADING.into()).then(|| why.reason())
 }
 
 impl ServerStatus {
@@ -87,6 +87,6 @@ impl ServerStatus {
     #[doc(hidden)]
     #[must_use]
     pub fn is_suspended(&self) -> bool {
-        matches!(self, Self::Unhealthy { why, .. } if why == Self::SUSPENDED)
+        matches!(self, Self::Unhealthy { why, .. } if *why == Self::SUSPENDED.into())
     }
 }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::failure::Failure;
 use crate::{Revision, UnixMillis};
 
 /// A node's scheduled backups.
@@ -17,9 +18,9 @@ pub struct BackupReport {
     /// The finished backups, newest first.
     pub files: Vec<BackupFile>,
     /// Why the last attempt failed, until one succeeds.
-    pub failure: Option<String>,
+    pub failure: Option<Failure>,
     /// Why the last run of the copy command failed, until one succeeds.
-    pub copy_failure: Option<String>,
+    pub copy_failure: Option<Failure>,
 }
 
 /// One scheduled backup.

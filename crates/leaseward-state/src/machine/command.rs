@@ -32,7 +32,7 @@ pub enum MachineCommand {
         /// The term of the leader that received the renewals.
         term: Term,
     },
-    /// Changes the TTL of a machine's session. The reply is `Reply::Version`, with the session's TTL afterwards.
+    /// Changes the TTL of a machine's session. `Reply::ttl_ms` reads the session's TTL afterwards.
     SetTtl {
         /// The machine.
         machine: MachineName,

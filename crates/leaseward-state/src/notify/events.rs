@@ -6,7 +6,6 @@ use super::notification::{EventKind, Notification};
 use super::ongoing::{observe, raise};
 use crate::event::{Event, RolloutChange};
 use crate::feature::PROBLEMS;
-use crate::legacy::error_text::split_hook_output;
 use crate::name::MachineName;
 use crate::session::{Owner, SessionEnd};
 use crate::state::State;
@@ -32,7 +31,7 @@ pub(super) fn follow(state: &mut State, event: &Event) {
         }
         Event::MachineRemoved { machine } => observe(state, &Observation::Obsolete(lost(machine))),
         Event::ServerFailed { why, .. } => {
-            raise(state, from_event(EventKind::ServerFailed).with_reason(split_hook_output(why).0));
+            raise(state, from_event(EventKind::ServerFailed).with_reason(&why.without_output().to_string()));
         }
         Event::Timer(_, TimerEvent::Recovered) => notify(state, from_event(EventKind::TimerRecovered)),
         Event::RolloutChanged {
@@ -44,7 +43,7 @@ pub(super) fn follow(state: &mut State, event: &Event) {
             let stopped = Notification {
                 version,
                 rolled_back,
-                ..from_event(EventKind::RolloutHalted).with_reason(split_hook_output(why).0)
+                ..from_event(EventKind::RolloutHalted).with_reason(&why.without_output().to_string())
             };
             if rolled_back { notify(state, stopped) } else { raise(state, stopped) }
         }

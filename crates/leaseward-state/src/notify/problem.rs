@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::notification::{EventKind, Notification, problem_id, shorten};
-use crate::legacy::error_text::split_hook_output;
+use crate::failure::Failure;
 use crate::token::UnixMillis;
 
 /// How urgent a problem is. The most urgent sorts first.
@@ -97,7 +97,7 @@ impl Problem {
             problem: if plain.kind == EventKind::Problem { self.kind.clone() } else { String::new() },
             place: self.place.clone(),
             is_critical: self.severity == Urgency::Critical,
-            text: shorten(split_hook_output(&self.text).0),
+            text: shorten(&Failure::from(self.text.as_str()).without_output().to_string()),
             next: shorten(&self.next),
             ..plain
         }

@@ -27,6 +27,7 @@ use self::group::{indexed_options, wake_prerequisites};
 use super::{Placement, Server, ServerOptions, ServerSpec, Servers, Wanted};
 use crate::command::Outcome;
 use crate::event::Event;
+use crate::failure::Failure;
 use crate::lease::LeaseState;
 use crate::limits::TEXT_BYTES_MAX;
 use crate::name::ServerName;
@@ -180,6 +181,10 @@ pub(crate) fn require_server<'a>(state: &'a State, name: &ServerName) -> Result<
 
 fn in_use(name: &ServerName, reason: &str) -> Refusal {
     Refusal::InUse { kind: "server".into(), name: name.to_string(), why: reason.into() }
+}
+
+pub(crate) fn truncate(failure: &Failure) -> Failure {
+    failure.truncated(TEXT_BYTES_MAX / 4)
 }
 
 pub(crate) fn truncate_text(text: &str) -> String {

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Cause, Certificate, Connection, FenceProof, ServerStatus};
+use crate::failure::Failure;
 use crate::name::{MachineName, ServerName};
 use crate::token::{FencingToken, SessionId, Term};
 
@@ -40,19 +41,19 @@ pub enum ServerReport {
         /// Which restart follows, from 1.
         restarts: u32,
         /// How it ended.
-        why: String,
+        why: Failure,
     },
     /// The kernel has confirmed that the instance is dead.
     Dead {
         /// The proof.
         certificate: Certificate,
         /// Set if this is a failure: it crashed too often here, could not be started, or hung.
-        failure: Option<String>,
+        failure: Option<Failure>,
     },
     /// The machine cannot start it and none of its processes is alive.
     NotStarted {
         /// The reason.
-        why: String,
+        why: Failure,
     },
     /// None of its processes is alive on the machine, and nothing failed.
     Absent,

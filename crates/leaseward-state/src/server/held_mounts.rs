@@ -17,6 +17,7 @@
 pub(crate) mod query;
 
 use crate::doc::document;
+use crate::failure::Failure;
 use crate::feature::HELD_MOUNTS;
 use crate::token::{ClusterMillis, SessionId};
 
@@ -24,7 +25,7 @@ document! {
     /// The mounts that a server's last machine could not release.
     pub(crate) struct MountHold {
         /// The agent's description of the cause.
-        pub(super) why: String = since HELD_MOUNTS,
+        pub(super) why: Failure = since HELD_MOUNTS,
         /// The session in which the agent reported it. `None` once the server has been assigned again.
         pub(super) session: Option<SessionId> = since HELD_MOUNTS,
         /// When the agent reported it.

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::ServerStatus;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Document, document};
+use crate::failure::Failure;
 use crate::feature::{HELD_MOUNTS, PROBLEMS, PROOFS, RETRIES, SHARED_HOSTS};
 use crate::name::{MachineName, ServerName};
 use crate::token::{FencingToken, SessionId, Term};
@@ -12,7 +13,7 @@ use crate::token::{FencingToken, SessionId, Term};
 document! {
     pub(crate) struct ServerMarks {
         /// While the server is unhealthy for this reason, it has missed fewer checks than its spec allows.
-        pub(super) tolerated_miss: Option<String> = since PROBLEMS,
+        pub(super) tolerated_miss: Option<Failure> = since PROBLEMS,
         /// Whether a prune stopped it, and no operator has started or stopped it since.
         pub(super) is_pruned: bool = since PROBLEMS,
         /// Whether an operator has suspended its latest instance, or stopped its unit. It was then not serving anyway.
@@ -26,7 +27,7 @@ document! {
         /// What its latest instance is stuck on since it lost the lease, with the boot of the machine.
         pub(super) stuck: Option<(String, ServerStatus)> = since PROOFS,
         /// Why the fence hook last failed against its latest instance.
-        pub(super) fence_error: Option<String> = since PROOFS,
+        pub(super) fence_error: Option<Failure> = since PROOFS,
     }
 }
 
@@ -40,7 +41,7 @@ pub enum ServerCommand {
         /// The server.
         server: ServerName,
         /// The reason in that report.
-        why: String,
+        why: Failure,
     },
     /// Stops a server for a prune. An `apply` that has its spec starts it again.
     StopForRemoval(ServerName),
@@ -60,7 +61,7 @@ pub enum ServerCommand {
         /// Its last token, as the leader saw it.
         token: FencingToken,
         /// The reason.
-        why: String,
+        why: Failure,
         /// The term of the leader that decided it.
         term: Term,
     },
@@ -73,7 +74,7 @@ pub enum ServerCommand {
         /// The term of the leader that decided it.
         term: Term,
     },
-    /// The reply is `Reply::Version`, with the latest token whose instance may use the mounts.
+    /// `Reply::token` reads the latest token whose instance may use the mounts.
     HoldMounts(HeldMounts),
     /// As [`Self::HoldMounts`], for a volume that stays active under another server's mount.
     HoldVolume(HeldMounts),
@@ -93,7 +94,7 @@ pub enum ServerCommand {
         /// The token of the instance.
         token: FencingToken,
         /// The reason, with the end of the hook's output.
-        why: String,
+        why: Failure,
         /// The term of the leader that ran the hook.
         term: Term,
     },
@@ -111,9 +112,9 @@ pub struct HeldMounts {
     /// The token of the instance.
     pub token: FencingToken,
     /// Why the mounts cannot be released.
-    pub why: String,
+    pub why: Failure,
     /// Set if the instance ended by a failure.
-    pub failure: Option<String>,
+    pub failure: Option<Failure>,
 }
 
 impl Document for ServerCommand {

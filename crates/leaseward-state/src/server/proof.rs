@@ -5,6 +5,7 @@
 
 use super::marks::ServerMarks;
 use super::{FenceEarned, FenceProof, Placement, ServerStatus};
+use crate::failure::Failure;
 use crate::feature::PROOFS;
 use crate::name::{MachineName, ServerName};
 use crate::refusal::Refusal;
@@ -19,8 +20,8 @@ pub struct StuckInstance<'a> {
     pub machine: &'a MachineName,
     /// The blocked step.
     pub step: &'a str,
-    /// The cause, which may end with a hook's output.
-    pub why: &'a str,
+    /// The cause.
+    pub why: &'a Failure,
     /// Whether only a reset of the machine is sure to end it.
     pub needs_reset: bool,
 }
@@ -46,8 +47,8 @@ pub fn stuck_instance<'a>(state: &'a State, name: &ServerName) -> Option<StuckIn
 
 /// Returns why the fence hook last failed against a lost instance that is not proven dead yet.
 #[must_use]
-pub fn fence_error<'a>(state: &'a State, name: &ServerName) -> Option<&'a str> {
-    state.unfenced_since(name).and(marks(state, name)?.fence_error.as_deref())
+pub fn fence_error<'a>(state: &'a State, name: &ServerName) -> Option<&'a Failure> {
+    state.unfenced_since(name).and(marks(state, name)?.fence_error.as_ref())
 }
 
 /// Returns whether the server's instance needs a proof for a reason that its present spec does not show.

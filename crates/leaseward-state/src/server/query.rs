@@ -4,7 +4,7 @@ mod rearrange;
 
 use std::sync::Arc;
 
-use super::apply::truncate_text;
+use super::apply::truncate;
 use super::held_mounts::query::{held_on, mounted_dependent};
 use super::relations::reachable;
 use super::{Cause, Placement, Server, ServerStatus};
@@ -173,7 +173,7 @@ pub fn is_serving(state: &State, name: &ServerName) -> bool {
     assignment.is_some_and(|at| match &at.status {
         ServerStatus::Running { .. } => true,
         ServerStatus::Unhealthy { why, .. } => {
-            state.servers.marks.get(name).is_some_and(|marks| marks.tolerated_miss == Some(truncate_text(why)))
+            state.servers.marks.get(name).is_some_and(|marks| marks.tolerated_miss == Some(truncate(why)))
         }
         _ => false,
     })

@@ -10,6 +10,7 @@ pub(crate) mod query;
 use std::collections::BTreeMap;
 
 use crate::doc::document;
+use crate::failure::Failure;
 use crate::feature::RETRIES;
 use crate::name::MachineName;
 use crate::token::ClusterMillis;
@@ -18,7 +19,7 @@ document! {
     /// A server that is reported as failed, and is still retried.
     pub struct Retrying {
         /// The latest cause.
-        pub why: String = since RETRIES,
+        pub why: Failure = since RETRIES,
         /// When the server was declared failed.
         pub since: ClusterMillis = since RETRIES,
         /// When it last failed on each machine, and no earlier than `since`.

@@ -77,7 +77,7 @@ pub(crate) fn apply_service(
             // `store_service` deletes the service once its activation has ended.
             edit.service.removing = true;
             edit.emit(ServiceChange::Removing);
-            edit.deactivate("the service is being removed");
+            edit.deactivate(&"the service is being removed".into());
             edit
         }
         ServiceAction::Move { to } => {
@@ -139,7 +139,7 @@ fn report_service(
     let is_unclaimed = edit.service.activation.as_ref().is_some_and(|at| at.claim.is_none());
     if is_unclaimed && state.has_position(name) && !SafetyRule::RestartVoids.is_disabled() {
         edit.service.recovering = true;
-        edit.finish("its host exited");
+        edit.finish(&"its host exited".into());
     }
     Ok(edit)
 }
@@ -227,7 +227,7 @@ fn move_service(state: &State, name: &ServiceName, to: &ServerName) -> Result<Ed
     edit.guard.resume();
     edit.emit(ServiceChange::Moving(to.clone()));
     if state.activation(name).is_some_and(|at| at.server != *to) {
-        edit.deactivate(&format!("moving to {to}"));
+        edit.deactivate(&format!("moving to {to}").into());
     }
     Ok(edit)
 }
@@ -308,7 +308,7 @@ fn store_service(state: &mut State, mut edit: Edit, events: &mut Vec<Event>) {
             raise(state, Notification::new(EventKind::ServiceHalted, "service", edit.name.as_str()));
         }
         edit.service.recovering = true;
-        edit.deactivate("it is halted, because its hosts crash");
+        edit.deactivate(&"it is halted, because its hosts crash".into());
     }
 
     let is_removed = edit.service.removing && edit.service.activation.is_none();
@@ -392,7 +392,7 @@ fn follow_host(state: &State, name: &ServiceName, activation: &Activation) -> Op
             // These two causes are failures. Any other stop is deliberate.
             let mut edit = edit_service(state, name).ok()?;
             edit.service.recovering = matches!(cause, Some(Cause::NetworkLost | Cause::Dependency));
-            edit.deactivate("its host is stopping");
+            edit.deactivate(&"its host is stopping".into());
             Some(edit)
         }
         // The service may still run in the lost host, so the activation stays and blocks another grant.
@@ -414,7 +414,7 @@ fn follow_host(state: &State, name: &ServiceName, activation: &Activation) -> Op
             if has_crashed && activation.ending.is_none() {
                 edit.host_crashed();
             }
-            edit.finish("its host is fenced");
+            edit.finish(&"its host is fenced".into());
             Some(edit)
         }
     }

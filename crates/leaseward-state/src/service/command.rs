@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ServiceSpec;
 use crate::command::info::{CommandInfo, Proposer};
+use crate::failure::Failure;
 use crate::name::{ServerName, ServiceName};
 use crate::token::{FencingToken, Revision, Term};
 
@@ -72,15 +73,15 @@ pub enum ServiceReport {
     /// `activate` succeeded.
     Activated,
     /// `activate` could not be executed, so there is nothing to deactivate.
-    NotStarted(String),
+    NotStarted(Failure),
     /// `activate` failed, its result is unknown, or the health check failed too often without ever passing.
-    ActivateFailed(String),
+    ActivateFailed(Failure),
     /// The health check failed too often.
-    Unhealthy(String),
+    Unhealthy(Failure),
     /// `deactivate` succeeded.
     Deactivated,
     /// `deactivate` failed or timed out.
-    DeactivateFailed(String),
+    DeactivateFailed(Failure),
     /// Every process of the claimed attempt is dead. The host may restart in place.
     HostExited,
 }
@@ -136,9 +137,9 @@ pub enum ServiceChange {
     /// The host exited, and may restart in place.
     HostExited,
     /// It must be deactivated.
-    Deactivating(String),
+    Deactivating(Failure),
     /// Its host must be killed.
-    Fencing(String),
+    Fencing(Failure),
     /// It is known to be inactive. Without a host, the text is the outcome of a round.
-    Inactive(String),
+    Inactive(Failure),
 }

@@ -19,6 +19,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
+use crate::failure::Failure;
 use crate::feature::{REPLICAS, SAFE_DEFAULTS, WATCHED_REPLICAS};
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;
@@ -106,7 +107,7 @@ document! {
         /// What the agent must run in that instance.
         pub duty: Option<Duty> = since REPLICAS,
         /// Why the duty's command failed last.
-        pub error: Option<String> = since REPLICAS,
+        pub error: Option<Failure> = since REPLICAS,
         /// Whether `follow` succeeded in that instance, for the last primary.
         pub has_followed: bool = since REPLICAS,
         /// The position of that instance in the open round.
@@ -122,7 +123,7 @@ document! {
         /// The position with which it won, until an `activate` succeeds. A failed one may have raised its history.
         pub(crate) won_with: Option<Position> = since REPLICAS,
         /// Why `follow_check` failed. It remains through the repair, until the check passes.
-        pub fault: Option<String> = since WATCHED_REPLICAS,
+        pub fault: Option<Failure> = since WATCHED_REPLICAS,
         /// The lag that `follow_check` printed last.
         pub lag: Option<u64> = since WATCHED_REPLICAS,
         /// Whether it became a primary without `activate`. Its position is then the end of what it has from the

@@ -11,11 +11,12 @@ use super::spec::CheckKind;
 use super::{CheckResult, CheckStatus, Preference, Standbys};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
+use crate::failure::Failure;
 use crate::machine::apply::all_orders_changed;
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
-use crate::server::apply::truncate_text;
+use crate::server::apply::truncate;
 use crate::server::{Placement, Readiness, Wanted};
 use crate::session::{Owner, Session};
 use crate::state::State;
@@ -64,11 +65,11 @@ pub(crate) fn report_standby(state: &mut State, report: &ReportStandby, events: 
         && state.standbys.status(*kind, server).is_some_and(|status| status.epoch == *epoch)
         && known.is_none_or(|known| known.failure.is_some() != failure.is_some())
     {
-        let failure = failure.as_deref().map(truncate_text);
+        let failure = failure.as_ref().map(truncate);
         // The event says whether the machine can take the server, which a preference does not change.
         if *kind == CheckKind::Standby {
-            let lacking = |reason| Readiness::Lacking(format!("the standby check failed: {reason}"));
-            let readiness = failure.clone().map_or(Readiness::Ready, lacking);
+            let lacking = |failure: &Failure| Readiness::Lacking(failure.context("the standby check failed"));
+            let readiness = failure.as_ref().map_or(Readiness::Ready, lacking);
             events.push(Event::ServerPrepared { server: server.clone(), machine: machine.clone(), readiness });
         }
         state.standbys.set_result(*kind, server, machine, CheckResult { failure });

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::spec::CheckKind;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
+use crate::failure::Failure;
 use crate::feature::{PREFERENCES, REPLICAS};
 use crate::name::{MachineName, ServerName};
 use crate::token::{Revision, SessionId};
@@ -21,7 +22,7 @@ pub struct ReportStandby {
     /// The epoch of the order.
     pub epoch: Revision,
     /// Why the check failed, with its output; `None` if it passed.
-    pub failure: Option<String>,
+    pub failure: Option<Failure>,
     /// The kind of the check.
     #[serde(default, skip_serializing_if = "crate::doc::is_default")]
     pub kind: CheckKind,

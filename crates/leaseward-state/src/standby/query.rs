@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::spec::{CheckKind, StandbyCheck};
-use crate::legacy::error_text::split_hook_output;
+use crate::failure::Failure;
 use crate::name::{MachineName, ServerName};
 use crate::server::spec::ServerExtension;
 use crate::state::State;
@@ -14,8 +14,8 @@ use crate::state::State;
 pub enum Standby<'a> {
     /// The machine is fit.
     Passed,
-    /// The machine is unfit, for this reason and with this output.
-    Failed(&'a str, &'a str),
+    /// The machine is unfit.
+    Failed(&'a Failure),
     /// The spec has just changed, and the first result is not due yet.
     Pending,
     /// The machine has reported no result in its session.
@@ -29,7 +29,7 @@ impl Standby<'_> {
         let kind = kind.name();
         match self {
             Self::Passed => format!("the {kind} check passed"),
-            Self::Failed(reason, _) => format!("the {kind} check failed: {reason}"),
+            Self::Failed(failure) => format!("the {kind} check failed: {}", failure.without_output()),
             Self::Pending => format!("waiting for the first result of the {kind} check"),
             Self::Silent => format!("the {kind} check has no result: the agent has just started, or needs an upgrade"),
         }
@@ -52,9 +52,9 @@ pub fn check_result<'a>(
 ) -> Option<Standby<'a>> {
     let status = state.standbys.status(kind, server).filter(|_| state.runs_check(kind, server, machine))?;
     let result = state.standbys.result(kind, server, machine);
-    Some(match result.map(|result| result.failure.as_deref().map(split_hook_output)) {
+    Some(match result.map(|result| result.failure.as_ref()) {
         Some(None) => Standby::Passed,
-        Some(Some((reason, output))) => Standby::Failed(reason, output),
+        Some(Some(failure)) => Standby::Failed(failure),
         None if state.elapsed() < status.due => Standby::Pending,
         None => Standby::Silent,
     })

@@ -74,7 +74,7 @@ pub(crate) fn apply_timer(
             let request = *timer.requested.get_or_insert(state.revision());
             store_timer(state, name, timer);
             events.push(Event::Timer(name.clone(), TimerEvent::Triggered));
-            return Ok(Reply::Version(request.0));
+            return Ok(Reply::from_run(request));
         }
         TimerCommand::OpenWorker { machine, parent } => return open_worker(state, machine, *parent, events),
         TimerCommand::Offer { session, sequence, timers } => offer_timers(state, *session, *sequence, timers)?,

@@ -170,9 +170,7 @@ fn servers_and_their_leases_agree() {
     };
     assert_rejected(broken, remove_lease);
     assert_rejected(broken, |records| shared!(records, web(), Server).placement = Placement::Unplaced { next: None });
-    assert_rejected(broken, |records| {
-        shared!(records, web(), Server).placement = Placement::Failed { why: String::new() }
-    });
+    assert_rejected(broken, |records| shared!(records, web(), Server).placement = Placement::Failed { why: "".into() });
     assert_rejected(broken, |records| shared!(records, web(), Server).last_token = Some(FencingToken(1)));
     assert_rejected(broken, |records| match &mut shared!(records, web(), Server).placement {
         Placement::Assigned(assignment) => assignment.token = FencingToken(1),

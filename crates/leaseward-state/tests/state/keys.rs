@@ -198,9 +198,9 @@ fn a_lease_ends_with_its_keys_and_leaves_no_event() {
     let mut state = Driver::new().state;
     let (events, grant) = (state.events_kept(), Command::from(KvCommand::Grant { id: -7, ttl: 0 }));
     assert!(grant.opens_session() && grant.ttl_above(1_999).is_none());
-    assert_eq!(number_of(&apply(&mut state, grant.clone().by(Principal::Anonymous("a".into())))), Ok(-7));
-    assert_eq!(number_of(&apply(&mut state, grant)), Err(KvError::LeaseExists(-7)));
-    assert_eq!(number_of(&apply(&mut state, KvCommand::Grant { id: -7, ttl: i64::MAX })), Err(KvError::TtlTooLarge));
+    assert_eq!(apply(&mut state, grant.clone().by(Principal::Anonymous("a".into()))).kv_number(), Ok(-7));
+    assert_eq!(apply(&mut state, grant).kv_number(), Err(KvError::LeaseExists(-7)));
+    assert_eq!(apply(&mut state, KvCommand::Grant { id: -7, ttl: i64::MAX }).kv_number(), Err(KvError::TtlTooLarge));
     for (key, lease) in [("a", -7), ("b", -7), ("c", -7), ("b", 0)] {
         apply(&mut state, write(put(key, "", lease)));
     }
@@ -211,7 +211,7 @@ fn a_lease_ends_with_its_keys_and_leaves_no_event() {
     assert_eq!(state.sessions().count(), 0);
     apply(&mut state, Command::CloseSessions { sessions: vec![session], term: Term(1) });
     assert_eq!((state.kv().revision(), state.kv().usage().keys, state.events_kept()), (6, 1, events));
-    assert_eq!(number_of(&apply(&mut state, write(put("a", "", -7)))), Err(KvError::LeaseNotFound(-7)));
+    assert_eq!(apply(&mut state, write(put("a", "", -7))).kv_number(), Err(KvError::LeaseNotFound(-7)));
     let topics: Vec<_> = state.take_touched().iter().flat_map(Topic::of).flatten().collect();
     assert!(topics.contains(&Topic::Keys) && !topics.contains(&Topic::Objects), "{topics:?}");
 }

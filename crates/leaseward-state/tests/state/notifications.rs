@@ -4,7 +4,6 @@
 
 use std::assert_matches;
 
-use leaseward_state::code::join_hook_output;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::Digest;
 use leaseward_state::config::rollout::{RolloutAction, RolloutStep};
@@ -15,7 +14,7 @@ use leaseward_state::notify::EventKind::{
 use leaseward_state::notify::{
     Delivery, Notification, NotifyCommand, Observation, Receiver, ReceiverName, ReceiverSpec, TestResult,
 };
-use leaseward_state::{Command, Refusal, Reply, SetName, Term, UnixMillis};
+use leaseward_state::{Command, Failure, Refusal, Reply, SetName, Term, UnixMillis};
 
 use crate::driver::Driver;
 
@@ -166,7 +165,7 @@ fn stopped_rollout_gives_its_reason_without_the_output_of_hooks() {
     cluster.apply(publish(1));
     cluster.apply(Command::PutSet { set: set.clone(), spec: spec.into(), if_version: None });
     cluster.apply(publish(2));
-    let step = RolloutStep::Halt(join_hook_output("check failed".into(), "hunter2"));
+    let step = RolloutStep::Halt(Failure::from("check failed").with_output("hunter2"));
     cluster.apply(Command::StepRollout { set: set.clone(), version: 2, step, term: TERM });
     for steer in [RolloutAction::Resume, RolloutAction::Halt, RolloutAction::Abort] {
         cluster.apply(Command::SteerRollout { set: set.clone(), version: 2, steer, by: "ann".into() });

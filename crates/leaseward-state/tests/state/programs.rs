@@ -75,7 +75,7 @@ fn long_reason_and_machine_session_are_refused() {
     let mut state = State::default();
     let session = open(&mut state);
     let why = "x".repeat(TEXT_BYTES_MAX + 1);
-    let long = report("app", Some(RejectedVersion { version: 1, why }));
+    let long = report("app", Some(RejectedVersion { version: 1, why: why.into() }));
     let refused = apply(&mut state, Command::ReportProgram { session, step: 1, report: long });
     assert_matches!(&refused, Reply::Refused(Refusal::Invalid(why)) if why.contains("4096"));
     let machine = OpenMachine {

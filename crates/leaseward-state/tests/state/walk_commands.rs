@@ -136,7 +136,7 @@ pub(crate) fn command(rng: &mut Rng, state: &State, current_term: Term) -> Comma
 
 fn program(rng: &mut Rng, state: &State) -> Command {
     let reason = || "w".to_owned();
-    let rejected = rng.chance(30).then(|| RejectedVersion { version: rng.below(4), why: reason() });
+    let rejected = rng.chance(30).then(|| RejectedVersion { version: rng.below(4), why: reason().into() });
     let report = ProgramReport { set: rng.set(), file: "f".into(), applied: rng.below(3), rejected };
     Command::ReportProgram { session: rng.session(state), step: rng.below(20), report }
 }
@@ -229,7 +229,7 @@ fn report(rng: &mut Rng, state: &State) -> Command {
     let server = rng.server();
     let token = rng.token(state, &server.lease());
     let restarts = rng.below(4) as u32;
-    let reason = || "w".to_owned();
+    let reason = || "w".into();
     let report = match rng.below(6) {
         5 => ServerReport::Absent,
         0 => ServerReport::Status { status: ServerStatus::Running { pid: 1 }, restarts },

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use leaseward_os::{Account, Tail, clean_command, exits_within, kill_group, one_line};
-use leaseward_state::code::{join_hook_output, split_hook_output};
+use leaseward_state::Failure;
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::SetHook;
 use leaseward_state::text::program_name;
@@ -67,7 +67,7 @@ impl Run<'_> {
     }
 
     /// Runs a reload, in the context of its server if it names one. Blocks, on a blocking thread of the runtime.
-    pub(crate) fn reload(&self, servers: &dyn Servers) -> Result<(), String> {
+    pub(crate) fn reload(&self, servers: &dyn Servers) -> Result<(), Failure> {
         let action = self.action();
         let Some(server) = action.server.clone() else { return self.run_to_end() };
         let paths = ["LEASEWARD_TREE", "LEASEWARD_TARGET"].map(|key| (key, self.target.display().to_string()));
@@ -75,29 +75,28 @@ impl Run<'_> {
         let environment = variables.map(|(key, value)| (key.to_owned(), value)).collect();
         let (name, timeout) = (action.to_string(), Duration::from_millis(self.hook.timeout_ms));
         let reloading = servers.reload(ServerReload { server, action, environment, timeout });
-        tokio::runtime::Handle::current().block_on(reloading).map_err(|reason| {
-            let (reason, output) = split_hook_output(&reason);
-            self.failure(&name, reason, output)
-        })
+        tokio::runtime::Handle::current().block_on(reloading).map_err(|cause| self.failure(&name, &cause))
     }
 
-    fn failure(&self, name: &str, reason: &str, output: &str) -> String {
-        if self.is_secret && !output.is_empty() {
-            return format!("{name}: {reason}; output not shown because the set is encrypted");
+    fn failure(&self, name: &str, cause: &Failure) -> Failure {
+        let failure = cause.context(name);
+        if self.is_secret && failure.output().is_some() {
+            let withheld = |reason: &str| format!("{reason}; output not shown because the set is encrypted");
+            return failure.without_output().map_reason(withheld);
         }
-        join_hook_output(format!("{name}: {reason}"), output)
+        failure
     }
 
     /// Runs the hook until it exits or times out. Blocks.
     ///
     /// # Errors
     /// The cause of the failure, with the end of the hook's output.
-    pub(crate) fn run_to_end(&self) -> Result<(), String> {
+    pub(crate) fn run_to_end(&self) -> Result<(), Failure> {
         self.run_while(&|| true).map(drop)
     }
 
     /// Like [`Self::run_to_end`], but kills the hook and returns `false` once `is_awaited` returns `false`.
-    pub(crate) fn run_while(&self, is_awaited: &dyn Fn() -> bool) -> Result<bool, String> {
+    pub(crate) fn run_while(&self, is_awaited: &dyn Fn() -> bool) -> Result<bool, Failure> {
         let tree = self.tree.display().to_string();
         let names_tree = self.names_tree();
         let HookAction { argv, user, .. } = self.action();
@@ -146,7 +145,7 @@ impl Run<'_> {
             Ok(has_ended) => return Ok(has_ended),
             Err(_) => output_tail.last(),
         };
-        outcome.map_err(|reason| self.failure(&program, &reason, &output_tail))
+        outcome.map_err(|reason| self.failure(&program, &Failure::from(reason).with_output(&output_tail)))
     }
 
     /// Starts a check in a private mount namespace that discards its writes to the tree. With `mounts_at_target`,
@@ -277,7 +276,9 @@ mod tests {
         let hook = SetHook { command: command.iter().map(|argument| (*argument).to_owned()).collect(), timeout_ms };
         let environment = BTreeMap::from([("LEASEWARD_SET", "app".to_owned())]);
         let state = tempfile::tempdir().unwrap();
-        Run { hook: &hook, environment, target, tree, state_dir: state.path(), is_secret: false }.run_to_end()
+        Run { hook: &hook, environment, target, tree, state_dir: state.path(), is_secret: false }
+            .run_to_end()
+            .map_err(|failure| failure.to_string())
     }
 
     #[test]
@@ -300,7 +301,7 @@ mod tests {
         let state_dir = state.path();
         let secret =
             Run { hook: &hook, environment: BTreeMap::new(), target: root, tree: root, state_dir, is_secret: true };
-        let reason = secret.run_to_end().unwrap_err();
+        let reason = secret.run_to_end().unwrap_err().to_string();
         assert!(
             reason.contains("exited with 1") && reason.contains("not shown") && !reason.contains("line 1"),
             "{reason}"

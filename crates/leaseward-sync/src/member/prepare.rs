@@ -257,7 +257,7 @@ impl PreparedVersion {
         {
             tracing::warn!(set = %member.set, %error, "cannot discard the staged version after its check");
         }
-        checked.map_err(|reason| Error::CheckFailed { why: format!("{reason}{omitted}") })
+        checked.map_err(|reason| Error::CheckFailed { why: format!("{reason}{omitted}").into() })
     }
 }
 

@@ -5,8 +5,8 @@ use std::fmt::Debug;
 use std::pin::Pin;
 use std::time::Duration;
 
-use leaseward_state::ServerName;
 use leaseward_state::config::hook::HookAction;
+use leaseward_state::{Failure, ServerName};
 
 /// A reload of a server, requested after the set's files have switched.
 #[derive(Debug, Clone)]
@@ -21,8 +21,8 @@ pub struct ServerReload {
     pub timeout: Duration,
 }
 
-/// A reload in progress. In an error, a program's output follows [`leaseward_state::access::OUTPUT_FOLLOWS`].
-pub type Reloading<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+/// A reload in progress.
+pub type Reloading<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>>;
 
 /// The servers on this machine.
 pub trait Servers: Debug + Send + Sync + 'static {

@@ -25,11 +25,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use leaseward_os::Backoff;
+use leaseward_state::Failure;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::{DrainRule, SetHook, SetSpec};
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
-use leaseward_state::text::public_reason;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -93,7 +93,7 @@ struct FailedReload {
     reload: Option<SetHook>,
     /// The digest of the rendered manifest, if the templates read the cluster.
     files: Option<Digest>,
-    why: String,
+    why: Failure,
 }
 
 /// The task's mutable state.
@@ -120,7 +120,7 @@ pub(crate) struct TaskState {
     /// The manifest that the cache was last filled for, by this run or an earlier one.
     cached_for: Option<Digest>,
     /// The last failure that was logged, to suppress repeats.
-    last_logged: Option<String>,
+    last_logged: Option<Failure>,
     watch: Option<Watch>,
     /// The authors of changes since the last switch or clean scan.
     authors: Arc<ChangeAuthors>,
@@ -174,7 +174,7 @@ enum Outcome {
     Superseded,
     Failed(AttemptError),
     /// Drift could not be repaired. This has already been reported.
-    NotRepaired(String),
+    NotRepaired(Failure),
 }
 
 enum WakeReason {
@@ -262,7 +262,7 @@ impl SetTask {
                         self.spill().await;
                     }
                     Ok(Outcome::NotRepaired(why)) => {
-                        tracing::debug!(set = %self.set, why = public_reason(&why), "drift not repaired; retrying");
+                        tracing::debug!(set = %self.set, why = why.public(), "drift not repaired; retrying");
                         retry_at = Some(retry.delay());
                     }
                     Ok(Outcome::Failed(failure)) | Err(failure) => {
@@ -517,7 +517,7 @@ impl SetTask {
                         Some(staged) => self.stage_only(want, staged, &opened).await?,
                         None => Outcome::Settled,
                     };
-                    let reason = failure.to_string();
+                    let reason = Failure::from(failure.to_string());
                     return Ok(if let Outcome::Settled = ready { Outcome::NotRepaired(reason) } else { ready });
                 }
                 self.state.is_request_pending =
@@ -535,7 +535,7 @@ impl SetTask {
             Some(staged) if want.live != Some(staged) => {
                 let ready = self.stage_only(want, staged, &opened).await?;
                 Ok(match (ready, &self.state.not_repaired) {
-                    (Outcome::Settled, Some(reason)) => Outcome::NotRepaired(reason.clone()),
+                    (Outcome::Settled, Some(reason)) => Outcome::NotRepaired(reason.as_str().into()),
                     (ready, _) => ready,
                 })
             }

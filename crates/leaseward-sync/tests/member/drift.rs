@@ -393,7 +393,7 @@ async fn repair_stays_if_its_reload_fails_and_the_reload_is_retried() {
         fs::write(&broken, "").unwrap();
         fs::write(fixture.path("app/a"), "by hand").unwrap();
         fixture.set_policy("app", |spec| spec.drift = DriftRule::Repair);
-        let is_expected = |report: &Report| matches!(&report.state, SyncState::Rejected { version: 2, why } if why.contains("it is broken"));
+        let is_expected = |report: &Report| matches!(&report.state, SyncState::Rejected { version: 2, why } if why.to_string().contains("it is broken"));
         let report = fixture.until(is_expected).await;
         assert_eq!((report.applied, fixture.read("app/a")), (2, "2".into()), "{layout:?}: an older version came back");
         // The same holds after a restart.
@@ -465,7 +465,7 @@ async fn live_version_is_repaired_while_another_is_rejected() {
         fixture.rejected(2).await;
 
         fs::write(fixture.path("app/b"), "by hand").unwrap();
-        let is_expected = |report: &Report| matches!(&report.state, SyncState::Rejected { version: 2, why } if why.contains("v1 stays live, and 1 of its files"));
+        let is_expected = |report: &Report| matches!(&report.state, SyncState::Rejected { version: 2, why } if why.to_string().contains("v1 stays live, and 1 of its files"));
         fixture.until(is_expected).await;
         assert_eq!(fixture.read("app/b"), "by hand", "the rule is to report it");
         // An operator requests full verification.
@@ -477,7 +477,7 @@ async fn live_version_is_repaired_while_another_is_rejected() {
         assert_eq!(fixture.read("app/a"), "good");
         fixture
             .ends_with(
-                |last| matches!(&last.state, SyncState::Rejected { version: 2, why } if !why.contains("drifted")),
+                |last| matches!(&last.state, SyncState::Rejected { version: 2, why } if !why.to_string().contains("drifted")),
             )
             .await;
     }
@@ -500,13 +500,13 @@ async fn live_version_is_reloaded_once_its_reload_works_again() {
     fs::write(fixture.path("app/a"), "by hand").unwrap();
     let is_expected = |report: &Report| {
         matches!(&report.state, SyncState::Rejected { version: 2, why }
-            if why.contains("v1 stays live, and cannot be repaired: LW0812"))
+            if why.to_string().contains("v1 stays live, and cannot be repaired: LW0812"))
     };
     fixture.until(is_expected).await;
     assert_eq!(fixture.read("app/a"), "good", "the files are repaired anyway");
     fs::remove_file(&broken).unwrap();
     fixture
-        .until(|report| matches!(&report.state, SyncState::Rejected { version: 2, why } if !why.contains("stays live")))
+        .until(|report| matches!(&report.state, SyncState::Rejected { version: 2, why } if !why.to_string().contains("stays live")))
         .await;
     assert_eq!(fs::read_to_string(&log).unwrap(), "goodgood", "at first, and once it works again");
 }
@@ -523,7 +523,7 @@ async fn first_version_that_never_loaded_is_not_reloaded_for_drift() {
     fs::write(fixture.path("app/a"), "by hand").unwrap();
     fixture
         .until(
-            |report| matches!(&report.state, SyncState::Rejected { version: 1, why } if why.contains("files drifted")),
+            |report| matches!(&report.state, SyncState::Rejected { version: 1, why } if why.to_string().contains("files drifted")),
         )
         .await;
     assert_eq!(fs::read(&log).unwrap(), tried);

@@ -139,8 +139,7 @@ async fn unavailable_content_is_reported_and_applied_when_it_arrives() {
     let started = tokio::time::Instant::now();
     fixture.want("app", v1);
     tokio::time::sleep(Duration::from_secs(28)).await;
-    let is_refused =
-        |report: &Report| matches!(&report.state, SyncState::Rejected { version: 1, why } if why.contains("not here"));
+    let is_refused = |report: &Report| matches!(&report.state, SyncState::Rejected { version: 1, why } if why.to_string().contains("not here"));
     fixture.until(is_refused).await;
     assert!(
         started.elapsed() > FETCH_FAILURE_REPORTED_AFTER,

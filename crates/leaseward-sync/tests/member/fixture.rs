@@ -346,7 +346,7 @@ impl Fixture {
         let is_rejected =
             |report: &Report| matches!(report.state, SyncState::Rejected { version, .. } if version == number);
         match self.until(is_rejected).await.state {
-            SyncState::Rejected { why, .. } => why,
+            SyncState::Rejected { why, .. } => why.to_string(),
             _ => unreachable!(),
         }
     }
@@ -361,7 +361,9 @@ impl Fixture {
             SyncState::Fetching { version, .. } => format!("{} fetching {version}", report.applied),
             SyncState::OnDisk { version } => format!("{} on disk {version}", report.applied),
             SyncState::Applied => format!("{} applied", report.applied),
-            SyncState::Rejected { version, why } => format!("{} rejected {version}: {}", report.applied, &why[..6]),
+            SyncState::Rejected { version, why } => {
+                format!("{} rejected {version}: {}", report.applied, &why.to_string()[..6])
+            }
             other => format!("{other:?}"),
         };
         self.seen.iter().map(summarize).collect()

@@ -34,7 +34,9 @@ async fn version_waits_until_conflicting_ignored_files_are_moved() {
         fs::write(fixture.path("app/b/s.db"), "its own").unwrap();
         fixture.want("app", fixture.voter.publish(2, &[(path, "a file")]));
         fixture
-            .until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if why.contains("LW0805")))
+            .until(
+                |report| matches!(&report.state, SyncState::Rejected { why, .. } if why.to_string().contains("LW0805")),
+            )
             .await;
         assert_eq!(fixture.read("app/b/s.db"), "its own", "{layout:?}");
         fs::remove_file(fixture.path("app/b/s.db")).unwrap();
@@ -95,7 +97,9 @@ async fn version_does_not_replace_a_programs_directory() {
         fs::write(fixture.path("app/b/s.db"), "its own").unwrap();
         fixture.want("app", fixture.voter.publish(2, &[("b", "a file")]));
         fixture
-            .until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if why.contains("LW0805")))
+            .until(
+                |report| matches!(&report.state, SyncState::Rejected { why, .. } if why.to_string().contains("LW0805")),
+            )
             .await;
         assert_eq!(fixture.read("app/b/s.db"), "its own", "{layout:?}");
     }
@@ -201,10 +205,17 @@ async fn policy_lost_in_a_restore_removes_no_programs_file() {
         lose_policy(&fixture, true, 2, &[("a", "2")]);
         fixture.start();
         let why = fixture.rejected(2).await;
-        assert!(why.starts_with("LW0805") && why.contains("d/own.db") && why.contains("**/*.db"), "{layout:?}: {why}");
+        assert!(
+            why.to_string().starts_with("LW0805")
+                && why.to_string().contains("d/own.db")
+                && why.to_string().contains("**/*.db"),
+            "{layout:?}: {why}"
+        );
         // Nor does the repair of the version that stays.
-        let is_left = |why: &str| why.contains("cannot be repaired");
-        fixture.until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if is_left(why))).await;
+        let is_left = |why: &str| why.to_string().contains("cannot be repaired");
+        fixture
+            .until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if is_left(&why.to_string())))
+            .await;
         assert_eq!(fixture.read("app/d/own.db"), "its own", "{layout:?}");
 
         fixture.set_policy("app", |spec| spec.ignore = vec!["d/own.db".to_owned()]);

@@ -105,7 +105,7 @@ async fn unmanaged_target_is_reported_until_it_is_moved_away() {
     fixture.want("app", fixture.voter.publish(1, &[("a", "theirs")]));
     let report = fixture.until(|report| matches!(report.state, SyncState::Rejected { .. })).await;
     let SyncState::Rejected { version: 1, why } = report.state else { panic!() };
-    assert!(why.starts_with("LW0805") && why.contains("config/app"), "{why}");
+    assert!(why.to_string().starts_with("LW0805") && why.to_string().contains("config/app"), "{why}");
     assert_eq!(fixture.read("app/a"), "mine");
     fs::remove_file(fixture.temp.path().join("config/app/a")).unwrap();
     fixture.applied("app", 1).await;

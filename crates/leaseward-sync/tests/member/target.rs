@@ -31,7 +31,7 @@ async fn repairing(layout: Layout) -> Fixture {
 
 async fn until_move_reported(fixture: &mut Fixture) {
     fixture
-        .until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if why.contains("no longer leads")))
+        .until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if why.to_string().contains("no longer leads")))
         .await;
 }
 

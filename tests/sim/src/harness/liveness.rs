@@ -145,7 +145,7 @@ impl Harness {
 
     fn remedy(&self, state: &State, name: &ServerName, server: &Server) -> Option<Remedy> {
         let own_remedy = |name: &ServerName, server: &Server| match &server.placement {
-            Placement::Failed { why } if why.starts_with("poison") => Some(Remedy::Start),
+            Placement::Failed { why } if why.reason().starts_with("poison") => Some(Remedy::Start),
             Placement::Expired(lost) if lost.fence.is_none() => {
                 let (host, has_hook) = (host_of(&lost.machine), server.spec.hooks.contains_key(&HookStep::Fence));
                 let is_hopeless = self.checker.site(|it| {

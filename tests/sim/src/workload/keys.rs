@@ -7,7 +7,7 @@ use leaseward_raft::Replica;
 use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_state::kv::{
     Compare, Delete, KeyRange, KeyValue, KvCommand, KvError, Op, OpResult, Put, Range, Relation, Target, Txn,
-    TxnOutcome, number_of,
+    TxnOutcome,
 };
 use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::{Command, Reply, State};
@@ -153,12 +153,12 @@ impl Worker {
         match self.replica.propose(Command::from(command).into()).await {
             Ok(committed) => Ok(committed.reply),
             Err(NotCommitted::Unknown) => Err(Outcome::Unknown),
-            Err(NotCommitted::NoLeader | NotCommitted::Overloaded(_)) => Err(Outcome::Refused),
+            Err(NotCommitted::NoLeader | NotCommitted::Rejected(_)) => Err(Outcome::Refused),
         }
     }
 
     async fn number(&self, command: KvCommand) -> Option<i64> {
-        number_of(&self.propose(command).await.ok()?).ok()
+        self.propose(command).await.ok()?.kv_number().ok()
     }
 
     fn state(&self) -> Arc<State> {

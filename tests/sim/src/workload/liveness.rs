@@ -67,7 +67,7 @@ pub(crate) async fn check_preference(
         }
         let passes = checker.is_fit(host.id());
         for order in orders.iter().filter(|order| order.passed != Some(passes)) {
-            let (server, failure) = (order.server.clone(), (!passes).then(|| "it is unfit".to_owned()));
+            let (server, failure) = (order.server.clone(), (!passes).then(|| "it is unfit".into()));
             let report = ReportStandby { machine: machine.clone(), session, server, epoch: order.epoch, failure, kind };
             if let Ok(committed) = client.write_within(report.into(), Duration::from_secs(2)).await {
                 needed = committed.revision;
@@ -100,7 +100,7 @@ fn power_switch(host: Arc<Host>, checker: Checker) -> HookRunner {
     Arc::new(move |lost, cancel| {
         let (checker, target) = (checker.clone(), host_of(&lost.machine));
         if checker.site(|site| site.broken_switches.contains(&target)) {
-            return Box::pin(async { Err("the power switch does not respond".to_owned()) });
+            return Box::pin(async { Err("the power switch does not respond".into()) });
         }
         host.log(&format!("starts the fence hook against {}", lost.machine));
         let number = checker.start_hook(host.now(), host.id(), target);
@@ -113,7 +113,7 @@ fn power_switch(host: Arc<Host>, checker: Checker) -> HookRunner {
             }
             checker.site(|site| site.finished_hooks.remove(&number))
         });
-        Box::pin(async { hook.await.is_ok_and(|has_finished| has_finished).ok_or_else(|| "killed".to_owned()) })
+        Box::pin(async { hook.await.is_ok_and(|has_finished| has_finished).ok_or_else(|| "killed".into()) })
     })
 }
 

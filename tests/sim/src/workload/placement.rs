@@ -82,7 +82,7 @@ pub(crate) async fn check_standby(
         // A failure is reported once more after it was recorded. What the leader had planned before is in the log by
         // then.
         if order.passed != Some(is_fit) || !is_fit && failures == 0 {
-            let (server, failure) = (order.server.clone(), (!is_fit).then(|| "it is unfit".to_owned()));
+            let (server, failure) = (order.server.clone(), (!is_fit).then(|| "it is unfit".into()));
             let report = ReportStandby {
                 machine: machine.clone(),
                 session,

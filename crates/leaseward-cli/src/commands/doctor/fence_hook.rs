@@ -33,7 +33,7 @@ pub(super) async fn check(server: &str, hook: Hook, machines: Vec<(&str, &str)>,
     for (machine, address) in machines {
         let outcome = match tempfile::tempdir() {
             Ok(dir) => run_fence_check(FenceTarget { server: &server, machine, address }, &check, dir.path()).await,
-            Err(error) => Err(format!("cannot create a directory for its output: {error}")),
+            Err(error) => Err(format!("cannot create a directory for its output: {error}").into()),
         };
         findings.push(match outcome {
             Ok(()) => ok("hook", format!("fence: can cut off {machine}")),

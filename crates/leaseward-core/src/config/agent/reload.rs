@@ -6,9 +6,8 @@
 
 use leaseward_machine::supervisor::Phase;
 use leaseward_machine::{Error, Exec, ExecOutput, Supervisor};
-use leaseward_state::code::join_hook_output;
 use leaseward_state::server::{Exit, Reload};
-use leaseward_state::{FencingToken, MachineName, ServerName};
+use leaseward_state::{Failure, FencingToken, MachineName, ServerName};
 use leaseward_sync::limits::OUTPUT_BYTES_MAX;
 use leaseward_sync::member::servers::{Reloading, ServerReload, Servers};
 use tokio::time::{sleep, timeout};
@@ -41,7 +40,7 @@ impl Servers for Reloader {
                 return Ok(());
             };
             if self.supervisor.is_suspended(&server, token).await {
-                return Err("the server is suspended; resume it, then run `leaseward config sync`".to_owned());
+                return Err("the server is suspended; resume it, then run `leaseward config sync`".into());
             }
 
             let outcome = if action.restart {
@@ -62,7 +61,7 @@ impl Servers for Reloader {
 
             match outcome {
                 Ok(()) | Err(Error::NotHere { .. }) => Ok(()),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(error.to_string().into()),
             }
         })
     }
@@ -90,7 +89,7 @@ impl Reloader {
     }
 }
 
-fn verdict(output: &ExecOutput) -> Result<(), String> {
+fn verdict(output: &ExecOutput) -> Result<(), Failure> {
     let reason = match output.exit {
         Some(Exit::Code(0)) => return Ok(()),
         Some(exit) => exit.to_string(),
@@ -99,5 +98,5 @@ fn verdict(output: &ExecOutput) -> Result<(), String> {
     let both = [&output.stdout[..], &output.stderr].join(&b'\n');
     let text = String::from_utf8_lossy(&both[both.len().saturating_sub(OUTPUT_BYTES_MAX)..]);
     let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    Err(join_hook_output(reason, &lines.join(" | ")))
+    Err(Failure::from(reason).with_output(&lines.join(" | ")))
 }

@@ -70,7 +70,7 @@ impl VersionTracker {
     /// Records a version that cannot be delivered.
     pub(crate) fn unreadable(&mut self, version: u64, why: String) {
         self.reset_if_older(version);
-        self.refused = Some(RejectedVersion { version, why });
+        self.refused = Some(RejectedVersion { version, why: why.into() });
     }
 
     /// Records that the program applied a version.
@@ -94,7 +94,7 @@ impl VersionTracker {
         if version == self.first_with_file {
             self.verdict = Verdict::Rejected(why);
         } else if self.refused.as_ref().is_none_or(|refused| refused.version <= version) {
-            self.refused = Some(RejectedVersion { version, why });
+            self.refused = Some(RejectedVersion { version, why: why.into() });
         }
     }
 
@@ -122,7 +122,7 @@ impl VersionTracker {
     /// Returns the newest rejected version, if it is newer than the one in use.
     pub(crate) fn refused(&self) -> Option<RejectedVersion> {
         let by_program = match &self.verdict {
-            Verdict::Rejected(reason) => Some(RejectedVersion { version: self.same, why: reason.clone() }),
+            Verdict::Rejected(reason) => Some(RejectedVersion { version: self.same, why: reason.as_str().into() }),
             Verdict::None | Verdict::Applied => None,
         };
         self.refused.clone().into_iter().chain(by_program).max_by_key(|refused| refused.version)
@@ -135,7 +135,7 @@ mod tests {
 
     /// Returns what the monitor shows: the version in use and the rejected one.
     fn status(tracker: &VersionTracker) -> (u64, Option<(u64, String)>) {
-        (tracker.in_use(), tracker.refused().map(|refused| (refused.version, refused.why)))
+        (tracker.in_use(), tracker.refused().map(|refused| (refused.version, refused.why.to_string())))
     }
 
     fn refused(version: u64, reason: &str) -> Option<(u64, String)> {

@@ -147,7 +147,7 @@ fn stopping_a_server_closes_its_outage_without_calling_it_resolved() {
 
 #[test]
 fn advice_and_the_output_of_programs_are_never_sent() {
-    let text = leaseward_state::code::join_hook_output("failed".into(), "hunter2");
+    let text = leaseward_state::Failure::from("failed").with_output("hunter2").to_string();
     let found = [pay(kinds::SERVER_DOWN, &text), kinds::OPEN_ACCESS.of_cluster("access", "open", "")];
     assert_eq!(Cluster::new().finds(&found, 60), ["failed"]);
 }

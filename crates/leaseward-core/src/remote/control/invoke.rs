@@ -9,8 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_raft::runtime::random;
-use leaseward_state::Code;
-use leaseward_state::Failure;
+use leaseward_state::{Code, Failure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -39,7 +38,7 @@ pub(crate) enum ScriptError {
     Unreachable(String),
     /// The request cannot be encoded, or the script's output is not understood.
     #[error("{0}")]
-    Script(String),
+    Script(Failure),
 }
 
 impl ScriptClient {
@@ -96,7 +95,7 @@ impl ScriptClient {
 
     async fn send(&self, request: &ScriptRequest<'_>, time_limit: Duration) -> Result<ScriptResponse, ScriptError> {
         let nonce = format!("{:032x}", random::unique());
-        let script = request.script(&nonce).map_err(|error| ScriptError::Script(error.to_string()))?;
+        let script = request.script(&nonce).map_err(|error| ScriptError::Script(error.to_string().into()))?;
         let sent = Instant::now();
         match timeout(time_limit, self.exchange(&script, &nonce)).await {
             Ok(Ok(response)) => {

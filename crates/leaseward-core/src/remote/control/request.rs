@@ -9,9 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::Code;
-use leaseward_state::Failure;
-use leaseward_state::code::join_hook_output;
+use leaseward_state::{Code, Failure};
 
 use crate::limits::{CONTROL_OUTPUT_BYTES_MAX, LOGIN_OUTPUT_BYTES_MAX};
 use crate::remote::sentinel::find;
@@ -134,7 +132,7 @@ impl ResponseParser {
     /// Consumes the next chunk of output. Returns the response once it is complete.
     ///
     /// # Errors
-    /// A message with an error code, if the output exceeds its size limit.
+    /// If the output exceeds its size limit.
     pub(crate) fn feed(&mut self, chunk: &[u8]) -> Result<Option<ScriptResponse>, String> {
         self.seen.extend_from_slice(chunk);
         let begin = find(&self.seen, &self.begin);
@@ -190,15 +188,13 @@ pub(crate) enum State {
 /// Parses the first line of a `status` response. WebLogic's format (`RUNNING:Y:N`) is accepted too.
 ///
 /// # Errors
-/// A message with an error code, if the script failed or printed an unknown state. The server's state is then unknown.
-pub(crate) fn state(response: &ScriptResponse) -> Result<State, String> {
+/// If the script failed or printed an unknown state. The server's state is then unknown.
+pub(crate) fn state(response: &ScriptResponse) -> Result<State, Failure> {
     let first = response.text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     let word = first.split(':').next().unwrap_or_default().trim().to_ascii_uppercase();
     let failed = |cause: &str| {
-        Err(join_hook_output(
-            Failure::coded(Code::ControlScriptOutput, format_args!("control script `status` {cause}")).to_string(),
-            first,
-        ))
+        Err(Failure::coded(Code::ControlScriptOutput, format_args!("control script `status` {cause}"))
+            .with_output(first))
     };
     if response.exit != 0 {
         return failed(&format!("exited with {}", response.exit));

@@ -78,7 +78,10 @@ fn endless_response_is_rejected() {
 
 #[test]
 fn status_is_parsed_from_the_first_line() {
-    let parse = |text: &str, exit| state(&ScriptResponse { boot_id: String::new(), text: text.into(), exit });
+    let parse = |text: &str, exit| {
+        state(&ScriptResponse { boot_id: String::new(), text: text.into(), exit })
+            .map_err(|failure| failure.to_string())
+    };
     assert_eq!(parse("\nRUNNING:Y:N\nSTOPPED\n", 0), Ok(State::Running));
     assert_eq!(parse("starting\n", 0), Ok(State::Starting));
     assert_eq!(parse("SHUTDOWN", 0), Ok(State::Stopped));

@@ -9,11 +9,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_machine::BootInstant;
-use leaseward_state::code::join_hook_output;
 use leaseward_state::command::ServerReport;
 use leaseward_state::server::{RestartPolicy, ServerSpec, ServerStatus};
-use leaseward_state::text::public_reason;
-use leaseward_state::{Code, Command, FencingToken, MachineName, ServerName};
+use leaseward_state::{Code, Command, Failure, FencingToken, MachineName, ServerName};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -63,7 +61,7 @@ struct RunHistory {
     /// The spec with which this controller started the server, if it did.
     spec: Option<ServerSpec>,
     /// Why the last start failed, if it did.
-    why: Option<String>,
+    why: Option<Failure>,
 }
 
 impl ServerController {
@@ -165,7 +163,7 @@ impl ServerController {
         if let Err(error) =
             recorded.and_then(|()| self.started_servers.record_environment(&self.server, spec.variables()))
         {
-            return Some(self.report_end(ServerReport::NotStarted { why: format!("{}: {error}", Code::Io) }).await);
+            return Some(self.report_end(ServerReport::NotStarted { why: Failure::coded(Code::Io, error) }).await);
         }
 
         let argv: Vec<&str> =
@@ -180,11 +178,9 @@ impl ServerController {
         match response {
             Ok(response) if response.exit == 0 => self.report_status(ServerStatus::Starting { pid: 0 }, history).await,
             Ok(response) => {
-                let why = join_hook_output(
-                    format!("control script `start` exited with {}", response.exit),
-                    &last_line(&response.text),
-                );
-                warn!(server = %self.server, why = public_reason(&why), "failed to start server");
+                let why = Failure::from(format!("control script `start` exited with {}", response.exit))
+                    .with_output(&last_line(&response.text));
+                warn!(server = %self.server, why = why.public(), "failed to start server");
                 history.why = Some(why);
             }
             Err(why) => warn!(server = %self.server, %why, "start request failed; the server may have started"),
@@ -220,12 +216,12 @@ impl ServerController {
             Ok(state) => {
                 let why = format!("the control script reports {state:?}");
                 warn!(server = %self.server, why, "killing unhealthy server");
-                self.report_status(ServerStatus::Unhealthy { pid: 0, why }, history).await;
+                self.report_status(ServerStatus::Unhealthy { pid: 0, why: why.into() }, history).await;
                 self.end(Verb::Kill, Duration::ZERO).await;
             }
-            Err(why @ ScriptError::Script(_)) => {
-                warn!(server = %self.server, why = public_reason(&why.to_string()), "control script failed to report server status");
-                self.report_status(ServerStatus::Unhealthy { pid: 0, why: why.to_string() }, history).await;
+            Err(ScriptError::Script(why)) => {
+                warn!(server = %self.server, why = why.public(), "control script failed to report server status");
+                self.report_status(ServerStatus::Unhealthy { pid: 0, why }, history).await;
             }
             // The manager probes the machine itself, and lets the session expire if it stays unreachable.
             Err(ScriptError::Unreachable(_)) => {}
@@ -236,7 +232,7 @@ impl ServerController {
     /// Handles an unexpected exit. Restarts the server in place within its restart limit, and then leaves the decision
     /// to the leader.
     async fn ended(&mut self, spec: &ServerSpec, history: &mut RunHistory) -> Option<bool> {
-        let why = history.why.take().unwrap_or_else(|| "the control script reports that the server stopped".to_owned());
+        let why = history.why.take().unwrap_or_else(|| "the control script reports that the server stopped".into());
         let Some(wait) = next_restart(&spec.restart, &mut history.restarts, BootInstant::now()) else {
             warn!(server = %self.server, "restart limit reached; giving up on this machine");
             return Some(self.report_end(ServerReport::NotStarted { why }).await);
@@ -391,7 +387,7 @@ mod tests {
         let Some(Command::ReportServer { token, report: ServerReport::NotStarted { why }, .. }) = received else {
             panic!("{received:?}")
         };
-        assert!(token == FencingToken(2) && why.contains("exited with 3"), "{why}");
+        assert!(token == FencingToken(2) && why.to_string().contains("exited with 3"), "{why}");
         assert_eq!(started_servers.token(&server), Some(FencingToken(1)), "the record of the older instance was lost");
     }
 }

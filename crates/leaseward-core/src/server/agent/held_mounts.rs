@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::order::Action;
 use leaseward_state::server::{HeldMounts, ServerCommand};
-use leaseward_state::{FencingToken, Refusal, Reply, ServerName};
+use leaseward_state::{FencingToken, Refusal, ServerName};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, warn};
@@ -73,8 +73,7 @@ fn ordered_token(view: &MachineView, server: &ServerName) -> Option<FencingToken
 async fn successor(reporter: &Reporter, server: &ServerName, report: ServerCommand) -> Result<Option<FencingToken>> {
     // Reports are rare, so the connection is not kept.
     match write_if_supported(&reporter.client.another_at_same_node(), report.into()).await {
-        Ok(Some(Reply::Version(latest))) => Ok(Some(FencingToken(latest))),
-        Ok(_) => Ok(None),
+        Ok(reply) => Ok(reply.and_then(|reply| reply.token())),
         Err(Error::Refused(refusal @ (Refusal::Outdated(_) | Refusal::NotFound { .. }))) => {
             warn!(%server, %refusal, "the server cannot start on this machine until its old mounts are released");
             Ok(None)

@@ -12,9 +12,8 @@ use leaseward_machine::Supervisor;
 use leaseward_machine::internal::run_check;
 use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::ServerName;
 use leaseward_state::standby::{CheckKind, PreferencePoll, ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
-use leaseward_state::text::public_reason;
+use leaseward_state::{Failure, ServerName};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -80,7 +79,7 @@ impl Worker {
 }
 
 /// The result that counts, once a run has confirmed it.
-type Settled = Option<Result<(), String>>;
+type Settled = Option<Result<(), Failure>>;
 
 async fn check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder, publish: watch::Sender<Settled>) {
     let mut verdict = Verdict { passed: order.passed, contradictions: 0 };
@@ -91,7 +90,7 @@ async fn check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder, p
         if verdict.count(result.is_ok(), &order.check) && (before != verdict.passed || publish.borrow().is_none()) {
             match &result {
                 Ok(()) => info!(server = %order.server, "{} check passed", kind.name()),
-                Err(why) => warn!(server = %order.server, why = public_reason(why), "{} check failed", kind.name()),
+                Err(why) => warn!(server = %order.server, why = why.public(), "{} check failed", kind.name()),
             }
             publish.send_replace(Some(result));
         }

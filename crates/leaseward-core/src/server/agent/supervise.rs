@@ -11,8 +11,7 @@ use leaseward_machine::supervisor::ServerReport;
 use leaseward_machine::{BootInstant, Error, StartOrder, StopMode, Supervisor};
 use leaseward_state::extended::Extensions;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
-use leaseward_state::text::public_reason;
-use leaseward_state::{FencingToken, ServerName};
+use leaseward_state::{Failure, FencingToken, ServerName};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
@@ -73,7 +72,7 @@ pub trait Supervise: Clone + Send + Sync + 'static {
         _server: &ServerName,
         _spec: &ServerSpec,
         _token: FencingToken,
-    ) -> impl Future<Output = Result<(), String>> + Send {
+    ) -> impl Future<Output = Result<(), Failure>> + Send {
         async { Ok(()) }
     }
 
@@ -175,13 +174,13 @@ impl Supervise for Supervisor {
         }
     }
 
-    async fn prepare(&self, server: &ServerName, spec: &ServerSpec, token: FencingToken) -> Result<(), String> {
+    async fn prepare(&self, server: &ServerName, spec: &ServerSpec, token: FencingToken) -> Result<(), Failure> {
         self.prepare(server, spec, token).await
     }
 
     async fn end_preparation(&self, server: &ServerName) {
         if let Err(why) = self.end_preparation(server).await {
-            warn!(%server, why = public_reason(&why), "failed to cancel the failover preparation");
+            warn!(%server, why, "failed to cancel the failover preparation");
         }
     }
 

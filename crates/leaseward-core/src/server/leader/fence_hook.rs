@@ -29,8 +29,7 @@ use leaseward_state::machine::{MachineCommand, awaited_return, fence_runs};
 use leaseward_state::propose::Propose;
 use leaseward_state::rules::SafetyRule;
 use leaseward_state::server::{FenceProof, Hook, HookStep, Placement, ServerCommand, fence_error};
-use leaseward_state::text::public_reason;
-use leaseward_state::{Command, Event, FencingToken, MachineName, Reply, Revision, ServerName, State, Term};
+use leaseward_state::{Command, Event, Failure, FencingToken, MachineName, Reply, Revision, ServerName, State, Term};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -71,7 +70,7 @@ pub struct LostInstance {
 
 /// Runs a hook once. After a cancellation, the future completes when the hook is dead.
 pub type HookRunner =
-    Arc<dyn Fn(LostInstance, CancellationToken) -> BoxedFuture<'static, Result<(), String>> + Send + Sync>;
+    Arc<dyn Fn(LostInstance, CancellationToken) -> BoxedFuture<'static, Result<(), Failure>> + Send + Sync>;
 
 type Key = (ServerName, FencingToken);
 
@@ -329,7 +328,7 @@ impl Attempt {
         match runner(lost, cancel.clone()).await {
             Err(_) if cancel.is_cancelled() => {}
             Err(why) => {
-                warn!(%server, %machine, why = public_reason(&why), "fence hook failed; retrying");
+                warn!(%server, %machine, why = why.public(), "fence hook failed; retrying");
                 let state = Arc::clone(&replica.published().borrow().state);
                 if state.feature_level() >= PROOFS && fence_error(&state, &server) != Some(&why) {
                     let failed = ServerCommand::FenceFailed { server: server.clone(), token, why, term };

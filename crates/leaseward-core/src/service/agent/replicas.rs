@@ -9,10 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_os::TaskSet;
-use leaseward_state::Revision;
-use leaseward_state::code::join_hook_output;
 use leaseward_state::service::{Duty, DutyResult, Position, ReplicaAction, ReplicaOrder, ReplicaPoll};
-use leaseward_state::text::public_reason;
+use leaseward_state::{Failure, Revision};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, info, warn};
@@ -155,7 +153,7 @@ async fn report<H: ServiceHosts>(services: &Services<H>, order: &ReplicaOrder, r
         sleep(REPORT_RESEND_AFTER).await;
     }
     if let DutyResult::Failed(error) = result {
-        warn!(%service, %server, error = public_reason(&error), "a command of the service failed; retrying");
+        warn!(%service, %server, error = error.public(), "a command of the service failed; retrying");
     }
 }
 
@@ -192,12 +190,12 @@ async fn execute<H: ServiceHosts>(
             info!(%service, server = %run.server, primary, "the replica follows the primary");
             DutyResult::Followed
         }
-        (Duty::Follow(_), Err(reason)) => DutyResult::Failed(format!("follow failed: {reason}")),
+        (Duty::Follow(_), Err(reason)) => DutyResult::Failed(format!("follow failed: {reason}").into()),
         // The exit code decides. Other output, such as that of a monitoring plugin, only leaves the lag unknown.
         (Duty::Check(_), Ok(output)) => DutyResult::Healthy(String::from_utf8_lossy(&output).trim().parse().ok()),
-        (Duty::Check(_), Err(reason)) => DutyResult::Failed(format!("follow_check failed: {reason}")),
+        (Duty::Check(_), Err(reason)) => DutyResult::Failed(format!("follow_check failed: {reason}").into()),
         (_, Ok(output)) => read_position(&String::from_utf8_lossy(&output)),
-        (_, Err(reason)) => DutyResult::Failed(format!("position failed: {reason}")),
+        (_, Err(reason)) => DutyResult::Failed(format!("position failed: {reason}").into()),
     })
 }
 
@@ -208,6 +206,6 @@ fn read_position(output: &str) -> DutyResult {
     };
     result.unwrap_or_else(|| {
         let quoted: String = output.trim().escape_debug().take(QUOTED_MAX).collect();
-        DutyResult::Failed(join_hook_output("position must print one or two non-negative integers".into(), &quoted))
+        DutyResult::Failed(Failure::from("position must print one or two non-negative integers").with_output(&quoted))
     })
 }

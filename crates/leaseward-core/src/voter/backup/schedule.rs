@@ -16,10 +16,9 @@ use leaseward_os::Backoff;
 use leaseward_raft::runtime::background::detached;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::{Replica, hosting_of};
-use leaseward_state::code::join_hook_output;
 use leaseward_state::machine::{BackupFile, BackupReport};
 use leaseward_state::tls::Authority;
-use leaseward_state::{Revision, State, UnixMillis};
+use leaseward_state::{Failure, Revision, State, UnixMillis};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error};
 
@@ -130,9 +129,13 @@ impl Scheduler {
                 if outcome.is_ok() {
                     outcome = self.take_if_due(stream).await;
                 }
-                let failure = backups.ended(outcome);
+                let failure = backups.ended(outcome.map_err(Failure::from));
                 if failure.is_some() && failure != self.report.failure {
-                    error!(dir = self.report.dir, why = failure, "a scheduled backup failed; trying again");
+                    error!(
+                        dir = self.report.dir,
+                        why = failure.as_ref().map(Failure::public),
+                        "a scheduled backup failed; trying again"
+                    );
                 }
                 self.report.failure = failure;
                 self.list().await.ok();
@@ -185,7 +188,7 @@ impl Scheduler {
     }
 
     /// Copies the backups that have not been copied yet, newest first.
-    async fn copy_all(&mut self) -> Result<(), String> {
+    async fn copy_all(&mut self) -> Result<(), Failure> {
         let BackupSchedule { copy, copy_timeout, dir, .. } = &self.schedule;
         for file in self.report.files.iter_mut().filter(|file| !copy.is_empty() && !file.is_copied && file.at.0 > 0) {
             let variables = vec![("LEASEWARD_BACKUP".to_owned(), dir.join(&file.name).display().to_string())];
@@ -197,7 +200,7 @@ impl Scheduler {
             };
             if let Some((why, output)) = failure {
                 error!(file = file.name, why, "cannot copy a backup; trying again");
-                return Err(join_hook_output(why, &leaseward_os::one_line(output.as_bytes())));
+                return Err(Failure::from(why).with_output(&leaseward_os::one_line(output.as_bytes())));
             }
 
             let (backup_dir, name) = (self.backup_dir.clone(), file.name.clone());
@@ -276,7 +279,7 @@ impl Attempts {
     }
 
     /// Returns the cause of a failure.
-    fn ended(&mut self, outcome: Result<(), String>) -> Option<String> {
+    fn ended(&mut self, outcome: Result<(), Failure>) -> Option<Failure> {
         if outcome.is_err() {
             self.next = Instant::now() + self.backoff.fail();
         } else {

@@ -53,7 +53,7 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
         if let Some(why) = exhausted.or_else(|| poison(state, member)) {
             round.plan.commands.push(match &server.placement {
                 Placement::Expired(old) => Command::Settle { server: name.clone(), token: old.token, fence, term },
-                _ => Command::GiveUp { server: name.clone(), why, term },
+                _ => Command::GiveUp { server: name.clone(), why: why.into(), term },
             });
             return Ok(());
         }

@@ -17,7 +17,7 @@ use crate::plan::{backoff, cause, exhausted, poison};
 pub(super) fn declare_failed(round: &mut Round<'_>, (name, server): Member<'_>, why: String) {
     if let Some(failure) = last_failure(server).filter(|_| retrying(round.state, name).is_none()) {
         let (server, token, term) = (name.clone(), failure.token, round.term);
-        round.plan.commands.push(ServerCommand::DeclareFailed { server, token, why, term }.into());
+        round.plan.commands.push(ServerCommand::DeclareFailed { server, token, why: why.into(), term }.into());
     }
 }
 

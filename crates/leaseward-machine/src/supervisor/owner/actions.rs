@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Reload, ServerSpec};
-use leaseward_state::text::{program_name, public_reason};
+use leaseward_state::text::program_name;
 use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, oneshot, watch};
@@ -133,8 +133,8 @@ impl Supervisor {
         let program = program_name(&command.argv);
         let limit = command.timeout.saturating_add(CONTEXT_CALL_MARGIN);
         let response = timeout(limit, context.exchange::<ExecOutput>(stream, Call::Exec(command), cancel)).await;
-        let response = response.map_err(|_| ExecFailure::Failed(format!("{program}: timed out")))?;
-        let output = response.map_err(|error| ExecFailure::Failed(error.to_string()))?;
+        let response = response.map_err(|_| ExecFailure::Failed(format!("{program}: timed out").into()))?;
+        let output = response.map_err(|error| ExecFailure::Failed(error.to_string().into()))?;
         let output = output.map_err(ExecFailure::NotStarted)?;
         output.require_success(&program).map_err(ExecFailure::Failed)?;
         Ok(output.stdout)
@@ -165,7 +165,10 @@ impl Supervisor {
                     .ok_or("set `reload` or `reload_signal` in the server's spec")?,
             };
             let program = program_name(&command.argv);
-            call::<ExecOutput>(&context, Call::Exec(command), timeout).await?.require_success(&program)
+            call::<ExecOutput>(&context, Call::Exec(command), timeout)
+                .await?
+                .require_success(&program)
+                .map_err(|failure| failure.to_string())
         };
         reload.await.map_err(failed("reload", server))
     }
@@ -342,7 +345,7 @@ impl Owner {
                 Ok(()) if suspended => {}
                 Err(failure) if !(was_running && failure.had_no_effect) => {
                     if !is_retry {
-                        warn!(server = %name, why = public_reason(&failure.why), "the server may be frozen; retrying to resume it");
+                        warn!(server = %name, why = failure.why, "the server may be frozen; retrying to resume it");
                     }
                     needs_retry.send_replace(true);
                 }

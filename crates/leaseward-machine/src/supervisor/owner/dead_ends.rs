@@ -6,7 +6,6 @@
 
 use leaseward_state::name::ServerName;
 use leaseward_state::server::HookStep;
-use leaseward_state::text::public_reason;
 use tracing::error;
 
 use super::Owner;
@@ -50,7 +49,7 @@ impl Owner {
             let what = match (entry.dead_end.take_change(), &entry.state) {
                 (None, _) => continue,
                 (Some(Change::Blocked(Obstacle { step, why })), _) => {
-                    error!(%server, token = %entry.token, step, why = public_reason(&why), "server cannot be ended");
+                    error!(%server, token = %entry.token, step, why = why.public(), "server cannot be ended");
                     SupervisorEventKind::NeedsReset { step, why }
                 }
                 (Some(Change::Cleared), State::Ending { stuck: Some(failure), .. }) => SupervisorEventKind::Stuck {
@@ -58,7 +57,7 @@ impl Owner {
                     why: failure.why.clone(),
                 },
                 (Some(Change::Cleared), _) => {
-                    let why = "the server's processes respond to SIGKILL again; the stop continues".to_owned();
+                    let why = "the server's processes respond to SIGKILL again; the stop continues".into();
                     SupervisorEventKind::Stuck { step: HookStep::PostStop, why }
                 }
             };

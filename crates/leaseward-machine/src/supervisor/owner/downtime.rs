@@ -62,7 +62,7 @@ impl Owner {
         // The cluster recognizes a new attempt by the first report with its number, which must be that of its start.
         info!(%server, %token, why, "waiting for the unit");
         self.tolerated.send_if_modified(|servers| servers.remove(server));
-        let what = SupervisorEventKind::Unhealthy { why: why.to_owned() };
+        let what = SupervisorEventKind::Unhealthy { why: why.into() };
         self.send_event(SupervisorEvent { server: server.clone(), token, attempt: attempt.saturating_sub(1), what });
     }
 }

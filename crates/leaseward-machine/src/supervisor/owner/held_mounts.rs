@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::Failure;
 use leaseward_state::name::ServerName;
 use leaseward_state::token::FencingToken;
 use tracing::info;
@@ -29,9 +30,9 @@ pub struct HeldMounts {
     /// The token of the instance.
     pub token: FencingToken,
     /// Why they cannot be released, once that has lasted long enough to report it.
-    pub why: Option<String>,
+    pub why: Option<Failure>,
     /// Set if the instance ended by a failure.
-    pub failure: Option<String>,
+    pub failure: Option<Failure>,
 }
 
 fn held_mounts(entry: &Entry) -> Option<HeldMounts> {
@@ -48,9 +49,9 @@ fn held_mounts(entry: &Entry) -> Option<HeldMounts> {
 }
 
 /// Returns the failure that the end of the teardown would report.
-fn failure(entry: &Entry, exit_report: &ExitReport) -> Option<String> {
+fn failure(entry: &Entry, exit_report: &ExitReport) -> Option<Failure> {
     if !entry.start_waiters.is_empty() && entry.stop.is_none() {
-        return Some((exit_report.refuse)().to_string());
+        return Some((exit_report.refuse)().to_string().into());
     }
     exit_report.events.iter().find_map(|event| match event {
         SupervisorEventKind::GaveUp { why, .. } => Some(why.clone()),

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leaseward_os::{Backoff, Durability, Replacement};
-use leaseward_state::text::public_reason;
+use leaseward_state::Failure;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{error, info};
@@ -40,13 +40,13 @@ struct Leftover {
 }
 
 impl Leftover {
-    async fn stop(&self, cleanup: Cleanup) -> Result<(), String> {
+    async fn stop(&self, cleanup: Cleanup) -> Result<(), Failure> {
         let record = self.files.ocf();
         let mut order = match files::read::<Order>(&record) {
             Ok(order) if order.boot_id == self.boot_id => return Ok(()),
             Ok(order) => order,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(format!("stop it by hand and delete {}: {error}", record.display())),
+            Err(error) => return Err(format!("stop it by hand and delete {}: {error}", record.display()).into()),
         };
         // The record outlives a change of the run directory.
         if let (Work::Server { run_dir, .. }, Some(current)) = (&mut order.work, self.files.live().parent()) {
@@ -90,7 +90,7 @@ impl Owner {
         let (addresses, shim) = (self.addresses.clone(), self.shim_pool.program.clone());
         let leftover = Leftover { files: files.clone(), boot_id: self.boot_id.clone(), addresses, shim };
         let Err(why) = leftover.stop(Cleanup::AfterReboot).await else { return };
-        error!(server, why = public_reason(&why), "an OCF resource may have survived the reboot; retrying its stop");
+        error!(server, why = why.public(), "an OCF resource may have survived the reboot; retrying its stop");
         let (leftovers, record, server) = (self.leftovers.clone(), files.live(), server.to_owned());
         let warning = format!("the OCF resource of {server} may still be active after the reboot: {why}");
         leftovers.send_modify(|leftovers| drop(leftovers.insert(record.clone(), warning)));

@@ -8,10 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_state::Failure;
 use leaseward_state::limits::STOP_GRACE_MS;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec, ServerStatus};
-use leaseward_state::text::public_reason;
 use leaseward_state::token::FencingToken;
 use tracing::{debug, error, info, warn};
 
@@ -160,7 +160,7 @@ impl Owner {
         }
         entry.hang_reported = false;
         if entry.suspended {
-            return self.emit_untolerated(server, ServerStatus::SUSPENDED.to_owned());
+            return self.emit_untolerated(server, ServerStatus::SUSPENDED.into());
         }
 
         // Without a plan there is nothing to check, so a live process counts as healthy.
@@ -221,7 +221,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        warn!(%server, token = %entry.token, why = public_reason(&failure.why), "server could not be started");
+        warn!(%server, token = %entry.token, why = failure.why.public(), "server could not be started");
         entry.certificate = Some(certificate.clone());
         if entry.start_waiters.is_empty() {
             self.record_failure(server, failure);
@@ -236,7 +236,7 @@ impl Owner {
         );
     }
 
-    fn checked(&mut self, server: &ServerName, check_result: Result<(), String>, verdict: Verdict) {
+    fn checked(&mut self, server: &ServerName, check_result: Result<(), Failure>, verdict: Verdict) {
         let is_paused = self.is_paused(server);
         let Some(entry) = self.entries.get_mut(server) else {
             return;
@@ -266,13 +266,13 @@ impl Owner {
             }
             Verdict::Healthy => self.run_post_start(server),
             Verdict::FirstFailure(why) => {
-                warn!(%server, token = %entry.token, why = public_reason(&why), "server unhealthy");
+                warn!(%server, token = %entry.token, why = why.public(), "server unhealthy");
                 self.tolerated.send_if_modified(|servers| servers.insert(server.clone()));
                 self.emit(server, SupervisorEventKind::Unhealthy { why });
             }
 
             Verdict::Hung(why) | Verdict::HungUnit(why) | Verdict::Unfit(why) if may_stop => {
-                warn!(%server, token = %entry.token, why = public_reason(&why), "health check failed; stopping the server");
+                warn!(%server, token = %entry.token, why = why.public(), "health check failed; stopping the server");
                 entry.outcome = is_permanent.then_some(HookOutcome::WrongHere);
                 entry.failure_reason = Some(why.clone());
                 self.emit_untolerated(server, why);
@@ -286,7 +286,7 @@ impl Owner {
         }
     }
 
-    fn emit_untolerated(&self, server: &ServerName, why: String) {
+    fn emit_untolerated(&self, server: &ServerName, why: Failure) {
         self.tolerated.send_if_modified(|servers| servers.remove(server));
         self.emit(server, SupervisorEventKind::Unhealthy { why });
     }
@@ -299,7 +299,7 @@ impl Owner {
         }
         let why = unfenced::advice(&Files::new(&self.config.run_dir, server.as_str()));
         error!(%server, token = %entry.token, "{why}");
-        self.emit(server, SupervisorEventKind::Stuck { step: HookStep::PostStop, why });
+        self.emit(server, SupervisorEventKind::Stuck { step: HookStep::PostStop, why: why.into() });
     }
 
     fn ended(&mut self, server: &ServerName, at: BootInstant, exit: Exit) {
@@ -358,7 +358,7 @@ impl Owner {
         }
 
         // The server has failed, so its restart policy decides.
-        let last = entry.failure_reason.clone().unwrap_or_else(|| exit.to_string());
+        let last = entry.failure_reason.clone().unwrap_or_else(|| exit.to_string().into());
         entry.restarted.drain(..).for_each(|caller| drop(caller.send(Err(last.clone()))));
         let next = match entry.outcome {
             _ if is_paused => Next::GiveUp,
@@ -383,9 +383,9 @@ impl Owner {
             Next::GiveUp => {
                 let why = match entry.restarts.len() {
                     0 => last,
-                    restarts => format!("{last}, after {restarts} restarts in place"),
+                    restarts => format!("{last}, after {restarts} restarts in place").into(),
                 };
-                warn!(%server, token = %entry.token, why = public_reason(&why), "server failed; not restarting in place");
+                warn!(%server, token = %entry.token, why = why.public(), "server failed; not restarting in place");
                 let events = vec![exited(None), SupervisorEventKind::GaveUp { why, certificate }];
                 self.tear_down(server, report_with(events, NodeManagerState::FailedNotRestartable));
             }
@@ -455,7 +455,7 @@ impl Owner {
             self.unproven(server);
         } else {
             let why = "the server's processes have not exited after SIGKILL; check for hung storage".to_owned();
-            self.emit(server, SupervisorEventKind::Stuck { step: HookStep::PostStop, why });
+            self.emit(server, SupervisorEventKind::Stuck { step: HookStep::PostStop, why: why.into() });
         }
 
         let (dying, boot_id) = (dying.clone(), self.boot_id.clone());

@@ -12,7 +12,6 @@ use leaseward_os::{Backoff, spawn};
 use leaseward_state::Code;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Announce, FenceLevel, HookStep, InheritedTimeouts, ServerSpec};
-use leaseward_state::text::public_reason;
 use leaseward_state::token::FencingToken;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -168,7 +167,7 @@ impl Owner {
 
     pub(super) fn emit_stuck(&self, server: &ServerName, failure: StepFailure) {
         let step = failure.step.unwrap_or(HookStep::PostStop);
-        warn!(%server, step = step.name(), why = public_reason(&failure.why), "server stop step failed");
+        warn!(%server, step = step.name(), why = failure.why.public(), "server stop step failed");
         self.emit(server, SupervisorEventKind::Stuck { step, why: failure.why });
     }
 
@@ -243,7 +242,7 @@ impl Owner {
         };
         entry.failure_reason = Some(failure.describe());
         let StepFailure { step, outcome, why } = failure;
-        warn!(%server, token = %entry.token, why = public_reason(&why), "server start step failed");
+        warn!(%server, token = %entry.token, why = why.public(), "server start step failed");
         entry.outcome = Some(outcome);
         match step {
             Some(step) => self.emit(server, SupervisorEventKind::HookFailed { step, outcome, why }),
@@ -301,7 +300,7 @@ pub(super) fn refusal(
         match step {
             _ if stopping => Error::Stopping { server },
             Some(step) => Error::Hook { server, step, outcome, why },
-            None => Error::Launch { server, why },
+            None => Error::Launch { server, why: why.to_string() },
         }
     })
 }

@@ -1,8 +1,7 @@
 //! The result of a proposal, as it is sent.
 
-use leaseward_state::Failure;
 use leaseward_state::propose::{Committed, NotCommitted};
-use leaseward_state::{Reply, Revision};
+use leaseward_state::{Failure, Reply, Revision};
 use serde::{Deserialize, Serialize};
 
 /// The result of a proposal.
@@ -29,7 +28,7 @@ impl From<Result<Committed, NotCommitted>> for Outcome {
             Ok(committed) => Self::Committed { revision: committed.revision, reply: committed.reply },
             Err(NotCommitted::NoLeader) => Self::NotLeader,
             Err(NotCommitted::Unknown) => Self::Unknown,
-            Err(NotCommitted::Overloaded(reason)) => Self::Overloaded(reason),
+            Err(NotCommitted::Rejected(reason)) => Self::Overloaded(reason),
         }
     }
 }
@@ -40,7 +39,7 @@ impl From<Outcome> for Result<Committed, NotCommitted> {
             Outcome::Committed { revision, reply } => Ok(Committed { revision, reply }),
             Outcome::NotLeader => Err(NotCommitted::NoLeader),
             Outcome::Unknown => Err(NotCommitted::Unknown),
-            Outcome::Overloaded(reason) => Err(NotCommitted::Overloaded(reason)),
+            Outcome::Overloaded(reason) => Err(NotCommitted::Rejected(reason)),
         }
     }
 }

@@ -119,7 +119,7 @@ impl Members {
                 Code::OutcomeUnknown,
                 "the leader changed during the membership change; the outcome is unknown",
             )),
-            Ok(Err(NotCommitted::Overloaded(error))) => {
+            Ok(Err(NotCommitted::Rejected(error))) => {
                 Err(failed(Code::MembershipBusy, format!("cannot change the membership now: {error}")))
             }
             Err(_) => Err(failed(

@@ -6,12 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::config::Digest;
+use crate::config::set::BadVersion;
 use crate::config::set::ConfigSet;
 use crate::name::SetName;
 use crate::state::State;
-
-/// Marks an omitted version in [`ConfigSet::bad`]. Stored in backups: do not reword it.
-const OMITTED: &str = "omitted from a backup because its content was missing";
 
 impl State {
     /// Returns this state without the versions that have one of these manifests.
@@ -28,19 +26,19 @@ impl State {
     /// Returns the versions that the last [`State::without_manifests`] removed.
     pub fn omitted_versions(&self) -> impl Iterator<Item = (&SetName, u64)> {
         self.sets().flat_map(|(name, set)| {
-            set.bad.iter().filter(|(_, reason)| *reason == OMITTED).map(move |(number, _)| (name, *number))
+            set.bad.iter().filter(|(_, reason)| **reason == BadVersion::Omitted).map(move |(number, _)| (name, *number))
         })
     }
 }
 
 fn without_lost_versions(original: &ConfigSet, lost: &BTreeSet<Digest>) -> ConfigSet {
     let mut set = original.clone();
-    set.bad.retain(|_, reason| reason != OMITTED);
+    set.bad.retain(|_, reason| *reason != BadVersion::Omitted);
 
     let is_lost = |number: u64| original.versions.get(&number).is_some_and(|version| lost.contains(&version.manifest));
     for number in original.versions.keys().copied().filter(|number| is_lost(*number)) {
         set.versions.remove(&number);
-        set.bad.insert(number, OMITTED.to_owned());
+        set.bad.insert(number, BadVersion::Omitted);
     }
     set.head = set.versions.get_max().map_or(0, |(number, _)| *number);
 

@@ -36,7 +36,7 @@ pub(crate) fn report_program(
     }
 
     check_path(&report.file).map_err(|bad| Refusal::Invalid(bad.to_string()))?;
-    if report.rejected.as_ref().is_some_and(|rejected| rejected.why.len() > TEXT_BYTES_MAX) {
+    if report.rejected.as_ref().is_some_and(|rejected| rejected.why.to_string().len() > TEXT_BYTES_MAX) {
         return Err(Refusal::Invalid(format!("the reason must be at most {TEXT_BYTES_MAX} bytes")));
     }
 

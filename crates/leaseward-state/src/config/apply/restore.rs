@@ -71,7 +71,7 @@ fn add_restored_version(
             kept: BTreeMap::new(),
             released: BTreeSet::new(),
             forgiven: BTreeSet::new(),
-            halted: Some("the cluster was restored from a backup during the rollout".to_owned()),
+            halted: Some("the cluster was restored from a backup during the rollout".into()),
             stepped_at: now,
             stepped: revision,
         })

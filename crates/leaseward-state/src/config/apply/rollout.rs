@@ -13,10 +13,12 @@ use crate::command::{Outcome, Reply};
 use crate::config::Version;
 use crate::config::extension::SetExtension;
 use crate::config::rollout::{Pin, Rollout, RolloutAction, RolloutStep};
+use crate::config::set::BadVersion;
 use crate::config::set::ConfigSet;
 use crate::config::spec::SetSpec;
 use crate::event::{Event, RolloutChange};
 use crate::extension::resolve_extension;
+use crate::failure::Failure;
 use crate::feature::SAFE_DEFAULTS;
 use crate::limits::{CANDIDATES_MAX, SETS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, SetName};
@@ -227,11 +229,11 @@ pub(crate) fn step_rollout(
             RolloutChange::Released(new)
         }
         RolloutStep::Halt(reason) => {
-            rollout.halted = Some(truncate_text(reason));
-            RolloutChange::Halted(truncate_text(reason))
+            rollout.halted = Some(truncate(reason));
+            RolloutChange::Halted(truncate(reason))
         }
         RolloutStep::RollBack(reason) => {
-            return roll_back(state, name, set, &rollout, &truncate_text(reason), "leaseward", events);
+            return roll_back(state, name, set, &rollout, &truncate(reason), "leaseward", events);
         }
         RolloutStep::Finish => RolloutChange::Finished,
     };
@@ -255,7 +257,7 @@ pub(crate) fn steer_rollout(
     let (set, mut rollout) = rollout_of(state, name, version)?;
     let change = match steer {
         RolloutAction::Halt => {
-            let reason = format!("halted by {by}");
+            let reason = Failure::from(format!("halted by {by}"));
             rollout.halted = Some(reason.clone());
             RolloutChange::Halted(reason)
         }
@@ -276,7 +278,7 @@ pub(crate) fn steer_rollout(
             );
             return Err(Refusal::Invalid(reason));
         }
-        RolloutAction::Abort => return roll_back(state, name, set, &rollout, "aborted", by, events),
+        RolloutAction::Abort => return roll_back(state, name, set, &rollout, &"aborted".into(), by, events),
         RolloutAction::Finish => RolloutChange::Finished,
     };
 
@@ -329,7 +331,7 @@ fn roll_back(
     name: &SetName,
     mut set: ConfigSet,
     rollout: &Rollout,
-    reason: &str,
+    reason: &Failure,
     by: &str,
     events: &mut Vec<Event>,
 ) -> Outcome {
@@ -337,7 +339,7 @@ fn roll_back(
         return Err(Refusal::NotFound { kind: "config".into(), name: format!("{name} v{}", rollout.base) });
     };
 
-    set.bad.insert(rollout.version, reason.to_owned());
+    set.bad.insert(rollout.version, BadVersion::from(reason.clone()));
     set.head += 1;
     let message = format!("back to v{}: v{} {reason}", rollout.base, rollout.version);
     let version = Version {
@@ -367,7 +369,7 @@ fn roll_back(
     events.push(Event::RolloutChanged {
         set: set.clone(),
         version: rollout.version,
-        change: RolloutChange::RolledBack(reason.to_owned()),
+        change: RolloutChange::RolledBack(reason.clone()),
     });
     events.push(Event::SetPublished { set, version: number, author, message });
     Ok(Reply::Versions(vec![(name.clone(), number)]))
@@ -378,6 +380,6 @@ pub(super) fn store_set(state: &mut State, name: &SetName, mut set: ConfigSet) {
     state.config.sets.all.insert(name.clone(), set);
 }
 
-fn truncate_text(text: &str) -> String {
-    text.chars().take(1024).collect()
+fn truncate(failure: &Failure) -> Failure {
+    failure.truncated_chars(1024)
 }

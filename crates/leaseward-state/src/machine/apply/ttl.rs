@@ -34,8 +34,8 @@ pub(super) fn set_ttl(
 
     // A longer TTL is safe at once. A shorter one waits out the current TTL, on which a server's deadline may rest.
     if ttl_ms == current || ttl_ms < current && waited_ms < current && !SafetyRule::TtlWait.is_disabled() {
-        return Ok(Reply::Version(current));
+        return Ok(Reply::from_ttl_ms(current));
     }
     state.sessions.set_ttl(session, ttl_ms);
-    Ok(Reply::Version(ttl_ms))
+    Ok(Reply::from_ttl_ms(ttl_ms))
 }

@@ -7,6 +7,7 @@ use super::group::restart_dependents;
 use super::{held_mounts, marks, reports, require_server, retry, set_placement, store_server};
 use crate::command::{Assign, Outcome, Reply};
 use crate::event::Event;
+use crate::failure::Failure;
 use crate::feature::REPLICAS;
 use crate::lease::Waiter;
 use crate::lease::apply::grant_lease;
@@ -159,15 +160,15 @@ fn check_assignment(
     Ok((earned, fence))
 }
 
-pub(crate) fn give_up(state: &mut State, name: &ServerName, reason: &str, events: &mut Vec<Event>) -> Outcome {
+pub(crate) fn give_up(state: &mut State, name: &ServerName, reason: &Failure, events: &mut Vec<Event>) -> Outcome {
     let server = require_server(state, name)?;
     // An operator may have stopped it since the leader planned this.
     let is_stopped = server.wanted == Wanted::Stopped && state.feature_level() >= REPLICAS;
     if is_stopped || !matches!(server.placement, Placement::Unplaced { .. }) {
         return Err(Refusal::Outdated(format!("server/{name} is no longer waiting for placement")));
     }
-    set_placement(state, name, Placement::Failed { why: reason.to_owned() });
+    set_placement(state, name, Placement::Failed { why: reason.clone() });
     state.servers.retries.remove(name);
-    events.push(Event::ServerFailed { server: name.clone(), why: reason.to_owned() });
+    events.push(Event::ServerFailed { server: name.clone(), why: reason.clone() });
     Ok(Reply::Done)
 }

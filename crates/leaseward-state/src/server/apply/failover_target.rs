@@ -1,9 +1,10 @@
 //! Failover targets: a machine prepares to run a server whose machine is suspected, and is notified when that is no
 //! longer needed.
 
-use super::{require_server, store_server, truncate_text};
+use super::{require_server, store_server, truncate};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
+use crate::failure::Failure;
 use crate::name::{MachineName, ServerName};
 use crate::refusal::{Refusal, not_found};
 use crate::server::{FailoverTarget, Placement, Readiness, Server};
@@ -54,7 +55,7 @@ pub(crate) fn report_prepared(
     machine: &MachineName,
     name: &ServerName,
     token: FencingToken,
-    lacking: Option<&str>,
+    lacking: Option<&Failure>,
     events: &mut Vec<Event>,
 ) -> Outcome {
     let server = require_server(state, name)?;
@@ -64,7 +65,7 @@ pub(crate) fn report_prepared(
         .filter(|target| target.machine == *machine && target.token == token)
         .ok_or_else(outdated)?;
 
-    let readiness = lacking.map_or(Readiness::Ready, |what| Readiness::Lacking(truncate_text(what)));
+    let readiness = lacking.map_or(Readiness::Ready, |what| Readiness::Lacking(truncate(what)));
     if target.readiness == readiness {
         return Ok(Reply::Done);
     }

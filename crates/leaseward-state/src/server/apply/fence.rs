@@ -1,9 +1,10 @@
 //! Expires the assignments of lost machines, and records the proofs that their instances are dead.
 
 use super::marks::mark_stuck;
-use super::{edit_marks, require_server, set_placement, store_server, truncate_text};
+use super::{edit_marks, require_server, set_placement, store_server, truncate};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
+use crate::failure::Failure;
 use crate::lease::apply::put_lease;
 use crate::lease::{GrantEnd, LeaseState};
 use crate::machine::Machine;
@@ -75,7 +76,7 @@ pub(super) fn expire_server(
     let mut server = Server::clone(server);
     let age_ms = state.age_ms(assignment.at, assignment.token.revision());
     if why == GrantEnd::Expired && age_ms < state.policy().poison_within_ms {
-        let why = format!("the machine was lost {age_ms} ms after the server was placed on it");
+        let why = format!("the machine was lost {age_ms} ms after the server was placed on it").into();
         count_failure(state, name, &mut server, &assignment, assignment.restarts, &why, true);
     }
     mark_stuck(state, name, &assignment.machine, &assignment.status);
@@ -167,7 +168,7 @@ pub(super) fn record_failed_hook(
     state: &mut State,
     name: &ServerName,
     token: FencingToken,
-    why: &str,
+    why: &Failure,
     events: &mut Vec<Event>,
 ) -> Outcome {
     let machine = match &require_server(state, name)?.placement {
@@ -175,7 +176,7 @@ pub(super) fn record_failed_hook(
         _ => return Err(Refusal::Outdated(format!("server/{name}: no unfenced instance has this token"))),
     };
 
-    let why = truncate_text(why);
+    let why = truncate(why);
     if fence_error(state, name).is_none() {
         let status = ServerStatus::Stuck { step: HookStep::Fence.name().to_owned(), why: why.clone() };
         events.push(Event::ServerReported { server: name.clone(), machine, token, status });

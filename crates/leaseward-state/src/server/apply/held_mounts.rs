@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::group::{move_group, wake_prerequisites};
 use super::instances::follow_failure;
 use super::reports::count_failure;
-use super::{edit_marks, require_server, store_server, truncate_text};
+use super::{edit_marks, require_server, store_server, truncate};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::feature::{HELD_MOUNTS, PROOFS};
@@ -42,10 +42,10 @@ pub(super) fn hold_mounts(state: &mut State, report: &HeldMounts, events: &mut V
         return Err(Refusal::Outdated(format!("server/{name} may have run elsewhere since token {token}")));
     };
     if latest > *token || mount_holder(state, name).is_some() || SafetyRule::HeldMount.is_disabled() {
-        return Ok(Reply::Version(latest.0));
+        return Ok(Reply::from_token(latest));
     }
 
-    let (why, mut has_failed_move) = (truncate_text(why), false);
+    let (why, mut has_failed_move) = (truncate(why), false);
     if let Some(mut assignment) = server.assignment().filter(|_| !awaits_reset(state, &server)).cloned() {
         if let Some(failure) = failure {
             count_failure(state, name, &mut server, &assignment, assignment.restarts, failure, false);
@@ -75,7 +75,7 @@ pub(super) fn hold_mounts(state: &mut State, report: &HeldMounts, events: &mut V
     // The stop of a prerequisite on another machine no longer waits for the server.
     wake_prerequisites(state, name);
     keep_volumes(state, events);
-    Ok(Reply::Version(latest.0))
+    Ok(Reply::from_token(latest))
 }
 
 /// Cancels the moves and restarts of the prerequisites under held mounts. Their stops would wait for those mounts, whose

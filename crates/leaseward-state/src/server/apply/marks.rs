@@ -18,7 +18,7 @@ impl DocRow for ServerMarks {
 /// Records whether an operator has taken an instance out of service. A later `Stopping` report hides that status.
 pub(super) fn mark_idle(state: &mut State, name: &ServerName, status: &ServerStatus) {
     let is_idle = match status {
-        ServerStatus::Unhealthy { why, .. } if status.is_suspended() || why == UNIT_STOPPED => true,
+        ServerStatus::Unhealthy { why, .. } if status.is_suspended() || *why == UNIT_STOPPED.into() => true,
         ServerStatus::Starting { .. } | ServerStatus::Running { .. } => false,
         _ => return,
     };

@@ -4,7 +4,7 @@ use super::fence::record_failed_hook;
 use super::held_mounts::hold_mounts;
 use super::marks::mark_interrupted;
 use super::retry::{declare_failed, recover};
-use super::{edit_marks, require_server, set_wanted, truncate_text};
+use super::{edit_marks, require_server, set_wanted, truncate};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::refusal::Refusal;
@@ -19,7 +19,7 @@ pub(crate) fn apply(state: &mut State, command: &ServerCommand, events: &mut Vec
             if require_server(state, server)?.assignment().is_none_or(|at| at.machine != *machine) {
                 return Err(Refusal::Outdated(format!("server/{server} is not on {machine}")));
             }
-            edit_marks(state, server, |marks| marks.tolerated_miss = Some(truncate_text(why)));
+            edit_marks(state, server, |marks| marks.tolerated_miss = Some(truncate(why)));
             Ok(Reply::Done)
         }
         ServerCommand::StopForRemoval(server) => {

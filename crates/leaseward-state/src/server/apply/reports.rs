@@ -6,9 +6,10 @@
 
 use super::marks::{mark_idle, mark_interrupted, mark_stuck};
 use super::retry::{keep_latest_failures, record_failure, record_run};
-use super::{edit_marks, require_server, set_placement, store_server, truncate_text};
+use super::{edit_marks, require_server, set_placement, store_server, truncate};
 use crate::command::{Outcome, Reply, ServerReport};
 use crate::event::Event;
+use crate::failure::Failure;
 use crate::feature::PROOFS;
 use crate::lease::GrantEnd;
 use crate::limits::{CLIENTS_KEPT_MAX, FAILURES_KEPT_MAX, STABLE_AFTER_MS};
@@ -148,7 +149,7 @@ fn report_assigned(
         }
         // The agent restarts the server in place, so the assignment and its token remain.
         ServerReport::Crashed { restarts, why } => {
-            let status = ServerStatus::Restarting { why: truncate_text(why) };
+            let status = ServerStatus::Restarting { why: truncate(why) };
             if assignment.status == status && assignment.restarts == *restarts {
                 return;
             }
@@ -166,7 +167,7 @@ fn report_assigned(
             if let Some(why) = failure {
                 count_failure(state, name, &mut server, &assignment, assignment.restarts, why, false);
             }
-            record_stop(state, name, server, assignment, failure.as_deref(), &certificate.exit.to_string(), events);
+            record_stop(state, name, server, assignment, failure.as_ref(), &certificate.exit.to_string(), events);
             return;
         }
         // The next owner of the floating addresses wakes these clients.
@@ -186,7 +187,7 @@ fn report_assigned(
         }
         ServerReport::NotStarted { why } => {
             count_failure(state, name, &mut server, &assignment, assignment.restarts, why, false);
-            record_stop(state, name, server, assignment, Some(why), why, events);
+            record_stop(state, name, server, assignment, Some(why), "", events);
             return;
         }
     }
@@ -209,7 +210,7 @@ fn record_stop(
     name: &ServerName,
     mut server: Server,
     assignment: Assignment,
-    reason: Option<&str>,
+    reason: Option<&Failure>,
     exit: &str,
     events: &mut Vec<Event>,
 ) {
@@ -236,7 +237,7 @@ fn record_stop(
         server: name.clone(),
         machine: assignment.machine,
         token: assignment.token,
-        why: truncate_text(reason.unwrap_or(exit)),
+        why: reason.map_or_else(|| exit.into(), truncate),
     });
 }
 
@@ -247,7 +248,7 @@ pub(super) fn count_failure(
     server: &mut Server,
     assignment: &Assignment,
     attempt: u32,
-    reason: &str,
+    reason: &Failure,
     machine_lost: bool,
 ) {
     let counted = |failure: &FailedAttempt| failure.token == assignment.token && failure.attempt == attempt;
@@ -265,7 +266,7 @@ pub(super) fn count_failure(
         attempt,
         machine: assignment.machine.clone(),
         at: state.now(),
-        why: truncate_text(reason),
+        why: truncate(reason),
         machine_lost,
     });
 

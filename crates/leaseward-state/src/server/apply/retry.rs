@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{require_server, store_server, truncate_text};
+use super::{require_server, store_server, truncate};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
+use crate::failure::Failure;
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
@@ -29,7 +30,7 @@ pub(super) fn declare_failed(
     state: &mut State,
     name: &ServerName,
     token: FencingToken,
-    reason: &str,
+    reason: &Failure,
     events: &mut Vec<Event>,
 ) -> Outcome {
     let server = require_server(state, name)?;
@@ -45,8 +46,8 @@ pub(super) fn declare_failed(
     let recent = server.failures.iter().filter(|failure| failure.at.0 >= window && !failure.machine_lost);
     let machines = recent.map(|failure| &failure.machine).chain(state.tried_machines(name));
     let tried = machines.map(|machine| (machine.clone(), since)).collect();
-    state.servers.retries.set(name, Retrying { why: reason.to_owned(), since, tried, up_since: None });
-    events.push(Event::ServerFailed { server: name.clone(), why: reason.to_owned() });
+    state.servers.retries.set(name, Retrying { why: reason.clone(), since, tried, up_since: None });
+    events.push(Event::ServerFailed { server: name.clone(), why: reason.clone() });
     Ok(Reply::Done)
 }
 
@@ -75,10 +76,10 @@ pub(super) fn recover(state: &mut State, name: &ServerName, token: FencingToken)
     Ok(Reply::Done)
 }
 
-pub(super) fn record_failure(state: &mut State, name: &ServerName, machine: &MachineName, reason: &str) {
+pub(super) fn record_failure(state: &mut State, name: &ServerName, machine: &MachineName, reason: &Failure) {
     let now = state.elapsed();
     if let Some(record) = state.servers.retries.get_mut(name).map(Arc::make_mut) {
-        record.why = format!("failed repeatedly, most recently on {machine}: {}", truncate_text(reason));
+        record.why = truncate(reason).context(format_args!("failed repeatedly, most recently on {machine}"));
         record.tried.insert(machine.clone(), now);
         record.up_since = None;
     }

@@ -1,5 +1,6 @@
 //! Tells which machine holds a server's mounts, which volumes they keep there, and whether they have failed a move.
 
+use crate::failure::Failure;
 use crate::feature::PROOFS;
 use crate::limits::LINK_MOVE_RETRY_MS;
 use crate::name::{MachineName, ServerName};
@@ -55,7 +56,7 @@ pub fn held_on<'a>(state: &'a State, name: &ServerName) -> Option<&'a MachineNam
 
 /// Returns why a running server's last move failed, while the leader does not try another.
 #[must_use]
-pub fn failed_move<'a>(state: &'a State, name: &ServerName) -> Option<&'a str> {
+pub fn failed_move<'a>(state: &'a State, name: &ServerName) -> Option<&'a Failure> {
     let hold = state.servers.mount_holds.get(name).filter(|hold| hold.has_failed_move)?;
     let Server { spec, placement: Placement::Assigned(at), .. } = state.server(name)? else { return None };
     let wait_ms = match state.link_fault(&at.machine, spec) {
@@ -74,13 +75,13 @@ pub struct MountPin<'a> {
     pub machine: &'a MachineName,
     /// Whether the server waits to start there again. Otherwise it runs, and an operator may try another move.
     pub is_held: bool,
-    why: &'a str,
+    why: &'a Failure,
 }
 
 impl std::fmt::Display for MountPin<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // An `unmount` hook's output is not for every reader.
-        let (why, _) = crate::legacy::error_text::split_hook_output(self.why);
+        let why = self.why.without_output();
         write!(f, "{} could not release the mount of {}: {why}", self.machine, self.server)
     }
 }

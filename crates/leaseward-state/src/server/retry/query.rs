@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::Retrying;
+use crate::failure::Failure;
 use crate::feature::{PROOFS, RETRIES};
 use crate::limits::{FAILURES_KEPT_MAX, FAILURES_REPORTED};
 use crate::name::ServerName;
@@ -45,9 +46,9 @@ pub(crate) fn has_one_attempt(state: &State, name: &ServerName) -> bool {
 
 /// Returns why a server counts as failed, whether it was given up or is retried.
 #[must_use]
-pub fn failure_of<'a>(state: &'a State, name: &ServerName) -> Option<&'a str> {
+pub fn failure_of<'a>(state: &'a State, name: &ServerName) -> Option<&'a Failure> {
     match &state.server(name)?.placement {
         Placement::Failed { why } => Some(why),
-        _ => retrying(state, name).map(|record| record.why.as_str()),
+        _ => retrying(state, name).map(|record| &record.why),
     }
 }

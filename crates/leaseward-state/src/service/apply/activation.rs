@@ -5,11 +5,12 @@
 use std::sync::Arc;
 
 use crate::event::Event;
+use crate::failure::Failure;
 use crate::limits::{SERVICE_BLOCKED_AFTER, SERVICE_STABLE_MS, STABLE_AFTER_MS};
 use crate::name::{ServerName, ServiceName};
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
-use crate::server::apply::truncate_text;
+use crate::server::apply::truncate;
 use crate::service::guard::ServiceGuard;
 use crate::service::{Service, ServiceChange, ServiceEvent, ServiceReport, ServiceSpec};
 use crate::token::ClusterMillis;
@@ -49,7 +50,7 @@ impl Edit {
 
     /// Adds the outcome of a round to the history. The service has no activation then.
     pub(super) fn emit_round_outcome(&mut self, outcome: &str) {
-        self.emit(ServiceChange::Inactive(truncate_text(outcome)));
+        self.emit(ServiceChange::Inactive(truncate(&outcome.into())));
     }
 
     pub(super) fn outdated(&self) -> Refusal {
@@ -75,12 +76,12 @@ impl Edit {
 
         match &mut self.service.activation {
             Some(activation) if !candidates.contains(&activation.server) => {
-                self.deactivate("its host is no longer a candidate");
+                self.deactivate(&"its host is no longer a candidate".into());
             }
             Some(activation) if activation.spec.activates_alike(spec) => {
                 activation.spec = Arc::clone(&self.service.spec);
             }
-            _ => self.deactivate("its spec changed"),
+            _ => self.deactivate(&"its spec changed".into()),
         }
     }
 
@@ -116,10 +117,10 @@ impl Edit {
                 self.fail(reason);
             }
             ServiceReport::Unhealthy(reason) if !is_ending => self.fail(reason),
-            ServiceReport::Deactivated if is_ending => self.finish("deactivate succeeded"),
+            ServiceReport::Deactivated if is_ending => self.finish(&"deactivate succeeded".into()),
             // The service may still be active, and only killing the host is sure to end it.
             ServiceReport::DeactivateFailed(reason) if is_ending => self.fence(reason),
-            ServiceReport::HostExited if is_ending => self.finish("its host exited"),
+            ServiceReport::HostExited if is_ending => self.finish(&"its host exited".into()),
             // The service died with its host. The grant remains, for the host's next start attempt to claim.
             ServiceReport::HostExited => {
                 (activation.claim, activation.active_since) = (None, None);
@@ -155,34 +156,34 @@ impl Edit {
     }
 
     /// Asks the agent to deactivate the service. An unclaimed grant ends at once.
-    pub(super) fn deactivate(&mut self, reason: &str) {
+    pub(super) fn deactivate(&mut self, reason: &Failure) {
         match &mut self.service.activation {
             Some(activation) if activation.claim.is_none() || SafetyRule::ServiceDeactivate.is_disabled() => {
                 self.finish(reason);
             }
             Some(activation) if activation.ending.is_none() => {
-                activation.ending = Some(truncate_text(reason));
-                self.emit(ServiceChange::Deactivating(truncate_text(reason)));
+                activation.ending = Some(truncate(reason));
+                self.emit(ServiceChange::Deactivating(truncate(reason)));
             }
             _ => {}
         }
     }
 
     /// Ends the activation. The caller knows that nothing of it runs.
-    pub(super) fn finish(&mut self, reason: &str) {
+    pub(super) fn finish(&mut self, reason: &Failure) {
         debug_assert!(self.service.activation.is_some(), "an activation ends only once");
 
-        self.emit(ServiceChange::Inactive(truncate_text(reason)));
+        self.emit(ServiceChange::Inactive(truncate(reason)));
         self.service.activation = None;
     }
 
-    fn fail(&mut self, reason: &str) {
+    fn fail(&mut self, reason: &Failure) {
         self.service.recovering = true;
         self.count_failure(reason);
         self.deactivate(reason);
     }
 
-    fn fence(&mut self, reason: &str) {
+    fn fence(&mut self, reason: &Failure) {
         if let Some(activation) = &mut self.service.activation {
             debug_assert!(activation.ending.is_some(), "a host is killed only after a request to deactivate");
 
@@ -193,11 +194,11 @@ impl Edit {
             }
         }
         self.count_failure(reason);
-        self.emit(ServiceChange::Fencing(truncate_text(reason)));
+        self.emit(ServiceChange::Fencing(truncate(reason)));
     }
 
     /// Counts a failure once per activation. That of a replaced spec says nothing about the new one.
-    fn count_failure(&mut self, reason: &str) {
+    fn count_failure(&mut self, reason: &Failure) {
         let Some(activation) =
             self.service.activation.as_ref().filter(|activation| activation.spec == self.service.spec)
         else {
@@ -207,7 +208,7 @@ impl Edit {
         if failure.token.replace(activation.token) != Some(activation.token) {
             failure.count = failure.count.saturating_add(1);
         }
-        failure.why = truncate_text(reason);
+        failure.why = truncate(reason);
         failure.blocked =
             activation.fencing && (activation.active_since.is_none() || failure.count >= SERVICE_BLOCKED_AFTER);
     }

@@ -9,7 +9,7 @@ use crate::name::{ServerName, ServiceName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
-use crate::server::apply::truncate_text;
+use crate::server::apply::truncate;
 use crate::service::replication::command::{DutyResult, ReplicaAction, ReplicaCommand};
 use crate::service::replication::{Duty, HostRun, Position, ReplicaRecord, Replication};
 use crate::service::spec::ServiceExtension;
@@ -74,7 +74,8 @@ fn roll_back(state: &State, record: &mut Replication, edit: &mut Edit, reason: &
     let targets = if switchover.returns { state.service_candidates(&edit.service.spec) } else { vec![target] };
     for target in targets.into_iter().filter(|target| *target != switchover.from.server) {
         let failure = edit.service.failures.entry(target).or_default();
-        (failure.count, failure.token, failure.why) = (failure.count.saturating_add(1), token, truncate_text(reason));
+        (failure.count, failure.token, failure.why) =
+            (failure.count.saturating_add(1), token, truncate(&reason.into()));
     }
     edit.emit_round_outcome(&format!("stopped waiting for a new primary: {reason}"));
     Some(())
@@ -90,13 +91,13 @@ fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResu
 
     match (duty, result) {
         (Duty::Check(_), DutyResult::Failed(reason)) => {
-            (replica.fault, replica.lag) = (Some(truncate_text(reason)), None);
+            (replica.fault, replica.lag) = (Some(truncate(reason)), None);
             // An operator pauses a server to work on it, which a repair would undo. The agent repeats its report.
             replica.has_followed = is_paused || SafetyRule::FollowRepair.is_disabled();
         }
         (Duty::Check(_), &DutyResult::Healthy(lag)) => (replica.fault, replica.lag) = (None, lag),
         (_, DutyResult::Failed(reason)) => {
-            replica.error = Some(truncate_text(reason));
+            replica.error = Some(truncate(reason));
             replica.reset_position();
         }
         (Duty::Follow(_), DutyResult::Followed) => replica.has_followed = true,
@@ -211,7 +212,7 @@ pub(super) fn follow_replicas(state: &mut State, events: &mut Vec<Event>) {
             && !may_claim(state, name, host.restarts)
             && let Ok(mut edit) = edit_service(state, name)
         {
-            edit.finish("its host must report its position again");
+            edit.finish(&"its host must report its position again".into());
             store_service(state, edit, events);
             refresh(state, name);
         }

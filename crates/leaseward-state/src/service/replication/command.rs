@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{Duty, HostRun, Position};
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
+use crate::failure::Failure;
 use crate::feature::{REPLICAS, WATCHED_REPLICAS};
 use crate::name::{ServerName, ServiceName};
 use crate::token::{Revision, Term};
@@ -56,7 +57,7 @@ pub enum DutyResult {
     /// `position` printed this.
     At(Position),
     /// The command failed. The reason may end with its output.
-    Failed(String),
+    Failed(Failure),
     /// `position` printed this, and that the instance became a primary without `activate`.
     Diverged(Position),
     /// `follow_check` passed, and printed this lag.

@@ -30,7 +30,7 @@ pub(crate) fn stop_run(state: &mut State, name: &TimerName, only: Option<Occurre
             return Ok(Reply::Done);
         };
         store_timer(state, name, Timer { requested: None, ..timer });
-        return Ok(Reply::Version(request.0));
+        return Ok(Reply::from_run(request));
     };
 
     // Dropping the attempts that have left the history keeps the record bounded.
@@ -46,7 +46,7 @@ pub(crate) fn stop_run(state: &mut State, name: &TimerName, only: Option<Occurre
         // Renewals report this revision, so the worker leaves a node that has not applied the stop.
         state.sessions.add_lease(&name.lease(), worker, state.revision());
     }
-    Ok(Reply::Version(token.revision().0))
+    Ok(Reply::from_run(token.revision()))
 }
 
 pub(super) fn record_no_retry(state: &mut State, name: &TimerName, token: FencingToken) {

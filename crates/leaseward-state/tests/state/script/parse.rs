@@ -191,7 +191,7 @@ pub(crate) fn command(args: &mut Args, state: &State, current_term: Term) -> Par
             let server = ServerName::new(args.next("server")?)?;
             let token = args.number("token")?.map_or_else(|| token_of(state, &server), FencingToken);
             let machine = MachineName::new(args.next("machine")?)?;
-            Command::ReportPrepared { machine, server, token, lacking: args.key("lacking") }
+            Command::ReportPrepared { machine, server, token, lacking: args.key("lacking").map(Into::into) }
         }
         "note-voters" => Command::NoteVoters { voters: vec![args.next("voter")?], why: "no word from n3".into(), term },
         "end-pauses" => Command::EndPauses { term },
@@ -218,7 +218,7 @@ pub(crate) fn command(args: &mut Args, state: &State, current_term: Term) -> Par
         },
         "assign" => Command::Assign(assign(args, state, term)?),
         "give-up" => {
-            Command::GiveUp { server: ServerName::new(args.next("server")?)?, why: args.next("reason")?, term }
+            Command::GiveUp { server: ServerName::new(args.next("server")?)?, why: args.next("reason")?.into(), term }
         }
         "report" => report(args, state)?,
         "publish" => Command::Publish {
@@ -369,9 +369,9 @@ fn report(args: &mut Args, state: &State) -> ParseResult<Command> {
     let report = match args.next("status")?.as_str() {
         "starting" => status(ServerStatus::Starting { pid: 7 }),
         "running" => status(ServerStatus::Running { pid: 7 }),
-        "unhealthy" => status(ServerStatus::Unhealthy { pid: 7, why: text }),
+        "unhealthy" => status(ServerStatus::Unhealthy { pid: 7, why: text.into() }),
         "stopping" => status(ServerStatus::Stopping),
-        "crashed" => ServerReport::Crashed { restarts, why: text },
+        "crashed" => ServerReport::Crashed { restarts, why: text.into() },
         "absent" => ServerReport::Absent,
         "clients" => {
             let connection = |text: &String| -> ParseResult<Connection> {
@@ -380,7 +380,7 @@ fn report(args: &mut Args, state: &State) -> ParseResult<Command> {
             };
             ServerReport::Clients(args.rest().iter().map(connection).collect::<ParseResult<_>>()?)
         }
-        "not-started" => ServerReport::NotStarted { why: text },
+        "not-started" => ServerReport::NotStarted { why: text.into() },
         "dead" => {
             let certificate = Certificate {
                 token: args.number("certificate")?.map_or(token, FencingToken),

@@ -31,8 +31,8 @@ pub(super) fn command(name: &str, args: &mut Args, term: Term) -> ParseResult<Op
             let (set, version) = (SetName::new(args.next("set")?)?, args.next_number("version")?);
             let step = match name {
                 "roll-release" => RolloutStep::Release(machines(args)?),
-                "roll-halt" => RolloutStep::Halt(args.next("reason")?),
-                "roll-back" => RolloutStep::RollBack(args.next("reason")?),
+                "roll-halt" => RolloutStep::Halt(args.next("reason")?.into()),
+                "roll-back" => RolloutStep::RollBack(args.next("reason")?.into()),
                 _ => RolloutStep::Finish,
             };
             Command::StepRollout { set, version, step, term }
@@ -64,7 +64,7 @@ fn program(args: &mut Args) -> ParseResult<Command> {
     let step = args.key("step").map_or(Ok(1), |step| step.parse())?;
     let why = args.key("why").unwrap_or_default();
     let rejected = args.key("rejected").map(|version| version.parse()).transpose()?;
-    let rejected = rejected.map(|version| RejectedVersion { version, why });
+    let rejected = rejected.map(|version| RejectedVersion { version, why: why.into() });
     let report = ProgramReport { set: SetName::new(set)?, file: file.to_owned(), applied, rejected };
     Ok(Command::ReportProgram { session, step, report })
 }

@@ -8,6 +8,7 @@
 
 use std::sync::PoisonError;
 
+use leaseward_state::Failure;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::DriftRule;
 
@@ -24,7 +25,7 @@ use crate::member::{WantedSet, WantedVersion};
 #[derive(Debug, Default)]
 pub(super) struct RejectionState {
     /// The rejected version and the reason.
-    refusal: Option<(u64, String)>,
+    refusal: Option<(u64, Failure)>,
     /// The drift or failed repair of the version that stays live.
     live_problem: Option<String>,
     /// Why the live version could not be rendered with the current inputs.
@@ -53,7 +54,7 @@ impl RejectionState {
 
 impl SetTask {
     /// Reports a rejected version, with any problem of the version that stays live.
-    pub(super) async fn refused(&mut self, version: u64, reason: String) {
+    pub(super) async fn refused(&mut self, version: u64, reason: Failure) {
         self.state.rejection.refusal = Some((version, reason));
         self.report_rejection().await;
     }
@@ -61,11 +62,11 @@ impl SetTask {
     async fn report_rejection(&mut self) {
         let Some((version, why)) = self.state.rejection.refusal.clone() else { return };
         let why = match &self.state.rejection.outdated {
-            Some(outdated) => format!("{why}; the live version cannot follow the cluster: {outdated}"),
+            Some(outdated) => format!("{why}; the live version cannot follow the cluster: {outdated}").into(),
             None => why,
         };
         let why = match &self.state.rejection.live_problem {
-            Some(live_problem) => format!("{why}; {live_problem}"),
+            Some(live_problem) => format!("{why}; {live_problem}").into(),
             None => why,
         };
         self.report(SyncState::Rejected { version, why }).await;

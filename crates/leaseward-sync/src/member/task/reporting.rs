@@ -6,10 +6,8 @@
 //! - Hooks that finish quickly are not reported.
 //! - A member that cannot reach the voters does not reject the version.
 
-use leaseward_state::Code;
-use leaseward_state::Failure;
 use leaseward_state::config::SyncState;
-use leaseward_state::text::public_reason;
+use leaseward_state::{Code, Failure};
 use tokio::time::{Instant, interval_at, sleep};
 
 use super::SetTask;
@@ -78,11 +76,11 @@ impl SetTask {
             (None, staged) => staged.map_or(0, |staged| staged.number),
         };
 
-        let why = failure.to_string();
+        let why = Failure::from(failure.to_string());
         if self.state.last_logged.as_ref() == Some(&why) {
-            tracing::debug!(set = %self.set, version, why = public_reason(&why), "version still not applied");
+            tracing::debug!(set = %self.set, version, why = why.public(), "version still not applied");
         } else {
-            tracing::warn!(set = %self.set, version, why = public_reason(&why), "version not applied");
+            tracing::warn!(set = %self.set, version, why = why.public(), "version not applied");
             self.state.last_logged = Some(why.clone());
         }
 
@@ -105,7 +103,6 @@ impl SetTask {
                     Code::ContentMissing,
                     format!("cannot fetch the version's content from any voter: {why}"),
                 )
-                .to_string()
             }
         };
         self.refused(version, why).await;

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_state::Failure;
 use leaseward_state::config::Digest;
 use leaseward_state::config::spec::SetHook;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -34,7 +35,7 @@ pub(super) struct RerenderState {
     /// Its rendered chunks, with which drift is repaired while it cannot be rendered.
     pub(super) generated: Arc<DigestMap<Arc<Vec<u8>>>>,
     /// The files whose reload failed, with the hook and the reason.
-    unloadable: Option<(Digest, Option<SetHook>, String)>,
+    unloadable: Option<(Digest, Option<SetHook>, Failure)>,
     /// When an unchanged render last led to a scan for drift.
     scanned: Option<Instant>,
     switches: Throttle,
@@ -115,7 +116,7 @@ impl SetTask {
         if pause.is_some_and(|pause| pause > BACKOFF_RESET_AFTER) {
             let reason = "the templates' inputs change after every restart, so the next restart is delayed: read nothing \
                        that the restart changes, or reload with a signal";
-            return Err(Error::ReloadFailed { why: reason.to_owned(), stays: true }.into());
+            return Err(Error::ReloadFailed { why: reason.into(), stays: true }.into());
         }
 
         // Wait for a slot before staging. The inputs may change during the wait, so render again afterwards.

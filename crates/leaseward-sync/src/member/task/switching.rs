@@ -9,8 +9,8 @@
 use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
 
+use leaseward_state::Failure;
 use leaseward_state::config::{Digest, SetStep};
-use leaseward_state::text::public_reason;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -197,7 +197,7 @@ impl SetTask {
 }
 
 /// Runs the set's reload.
-fn load(member: &Member, disk: &Disk, version: u64, before: u64) -> Result<(), String> {
+fn load(member: &Member, disk: &Disk, version: u64, before: u64) -> Result<(), Failure> {
     let Some(hook) = &member.spec.reload else { return Ok(()) };
     let target = disk.target();
     let (environment, is_secret) = (environment(&member.set, version, before), member.spec.key.is_some());
@@ -251,7 +251,7 @@ fn roll_back(
     disk.set_rolling_back(true);
     let rollback = stage_again(disk, (cache, fallback_source), &(before, manifest))
         .and_then(|()| disk.switch())
-        .map_err(|error| error.to_string());
+        .map_err(|error| Failure::from(error.to_string()));
     disk.set_rolling_back(false);
     match rollback.and_then(|_| load(member, disk, before.version, failed)) {
         Ok(()) => {
@@ -259,7 +259,7 @@ fn roll_back(
             true
         }
         Err(why) => {
-            tracing::error!(set = %member.set, version = failed, why = public_reason(&why), "reload failed, and the rollback also failed");
+            tracing::error!(set = %member.set, version = failed, why = why.public(), "reload failed, and the rollback also failed");
             false
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use leaseward_machine::{BootInstant, StartOrder, StopMode, SupervisorEvent};
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::server::{Certificate, Connection, ServerSpec};
-use leaseward_state::{Command, FencingToken, LeaseName, ServerName};
+use leaseward_state::{Command, Failure, FencingToken, LeaseName, ServerName};
 
 use crate::server::agent::kills::Kill;
 
@@ -84,7 +84,7 @@ pub(crate) enum Input {
     Prepared {
         server: ServerName,
         token: FencingToken,
-        failure: Option<String>,
+        failure: Option<Failure>,
     },
     /// It is time to list the connections to floating addresses.
     ScanDue,

@@ -11,8 +11,7 @@ use leaseward_machine::limits::TRY_LATER_PAUSE;
 use leaseward_machine::{Error, HookOutcome, SupervisorEvent, SupervisorEventKind};
 use leaseward_state::command::ServerReport;
 use leaseward_state::server::{Certificate, Connection, Exit, ServerCommand, ServerSpec, ServerStatus};
-use leaseward_state::text::public_reason;
-use leaseward_state::{Command, FencingToken, MachineName, SessionId};
+use leaseward_state::{Command, Failure, FencingToken, MachineName, SessionId};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
@@ -67,7 +66,7 @@ impl Server<'_> {
                 return Phase::Idle;
             }
             Error::Hook { outcome: HookOutcome::TryLater, why, .. } => {
-                debug!(%server, why = public_reason(why), "a hook asked to retry the start later");
+                debug!(%server, why = why.public(), "a hook asked to retry the start later");
                 start.defer(now, Some(TRY_LATER_PAUSE));
                 false
             }
@@ -89,7 +88,7 @@ impl Server<'_> {
             }
             // For example, the deadline has passed before the launch.
             _ => {
-                debug!(%server, error = public_reason(&error.to_string()), "cannot start server yet; retrying");
+                debug!(%server, error = Failure::from(error.to_string()).public(), "cannot start server yet; retrying");
                 start.defer(now, None);
                 false
             }
@@ -98,8 +97,9 @@ impl Server<'_> {
             return Phase::Waiting(start);
         }
 
-        warn!(%server, %token, error = public_reason(&error.to_string()), "cannot start server on this machine");
-        self.report(token, ServerReport::NotStarted { why: error.to_string() });
+        let why = Failure::from(error.to_string());
+        warn!(%server, %token, error = why.public(), "cannot start server on this machine");
+        self.report(token, ServerReport::NotStarted { why });
         Phase::Idle
     }
 
@@ -131,7 +131,7 @@ impl Server<'_> {
             // The instance is dead, and the supervisor keeps releasing its resources.
             Err(Error::Remains { .. }) => {}
             Err(error) => {
-                warn!(%server, %token, error = public_reason(&error.to_string()), "failed to stop server; retrying");
+                warn!(%server, %token, error = Failure::from(error.to_string()).public(), "failed to stop server; retrying");
                 self.record.phase = instance.map_or(Phase::Idle, Phase::Running);
             }
         }
@@ -143,7 +143,7 @@ impl Server<'_> {
         }
     }
 
-    pub(super) fn on_prepared(&mut self, machine: MachineName, token: FencingToken, failure: Option<String>) {
+    pub(super) fn on_prepared(&mut self, machine: MachineName, token: FencingToken, failure: Option<Failure>) {
         // The preparation was cancelled or replaced while it ran.
         if self.record.prepared != Some(token) {
             return;
@@ -152,7 +152,7 @@ impl Server<'_> {
         let server = self.name.clone();
         match &failure {
             None => info!(%server, %token, "ready to take over the server"),
-            Some(what) => warn!(%server, %token, what, "failed to prepare for taking over the server"),
+            Some(what) => warn!(%server, %token, what = what.public(), "failed to prepare for taking over the server"),
         }
         self.effects.push(Effect::Report(Command::ReportPrepared { machine, server, token, lacking: failure }));
     }
@@ -199,16 +199,15 @@ impl Server<'_> {
             SupervisorEventKind::Unhealthy { why } | SupervisorEventKind::Failed { why } => {
                 failure.cause.replace(why.clone())
             }
-            SupervisorEventKind::HookFailed { step, why, .. } => {
-                failure.cause.replace(format!("{}: {why}", step.name()))
-            }
+            SupervisorEventKind::HookFailed { step, why, .. } => failure.cause.replace(why.context(step.name())),
             SupervisorEventKind::Stuck { .. } | SupervisorEventKind::NeedsReset { .. } => None,
             _ => failure.cause.take(),
         };
         let asks_for_retry = matches!(kind, SupervisorEventKind::HookFailed { outcome: HookOutcome::TryLater, .. });
         let is_retry_requested = std::mem::replace(&mut failure.is_retry_requested, asks_for_retry);
 
-        let explain = |exit: Exit| cause.map_or_else(|| exit.to_string(), |cause| format!("{cause} ({exit})"));
+        let explain =
+            |exit: Exit| Failure::from(cause.map_or_else(|| exit.to_string(), |cause| format!("{cause} ({exit})")));
         let status = |status| ServerReport::Status { status, restarts: attempt };
         let report = match kind {
             SupervisorEventKind::Started { pid } => status(ServerStatus::Starting { pid }),
@@ -229,7 +228,7 @@ impl Server<'_> {
             }
             SupervisorEventKind::Exited { exit, restarts_in: Some(wait), .. } => {
                 let why = explain(exit);
-                warn!(%server, %token, why = public_reason(&why), ?wait, "server exited; restarting in place");
+                warn!(%server, %token, why = why.public(), ?wait, "server exited; restarting in place");
                 ServerReport::Crashed { restarts: attempt + 1, why }
             }
             SupervisorEventKind::Exited { exit, certificate, restarts_in: None } => {
@@ -244,7 +243,7 @@ impl Server<'_> {
                 ServerReport::Dead { certificate, failure: None }
             }
             SupervisorEventKind::GaveUp { why, certificate } => {
-                warn!(%server, %token, why = public_reason(&why), "giving up on running the server on this machine");
+                warn!(%server, %token, why = why.public(), "giving up on running the server on this machine");
                 ServerReport::Dead { certificate, failure: Some(why) }
             }
             SupervisorEventKind::DeadlinePassed { certificate } => {
@@ -252,11 +251,11 @@ impl Server<'_> {
                 ServerReport::Dead { certificate, failure: None }
             }
             SupervisorEventKind::Stuck { step, why } => {
-                warn!(%server, %token, step = step.name(), why = public_reason(&why), "server is dead, but releasing its resources failed");
+                warn!(%server, %token, step = step.name(), why = why.public(), "server is dead, but releasing its resources failed");
                 status(ServerStatus::Stuck { step: step.name().to_owned(), why })
             }
             SupervisorEventKind::NeedsReset { step, why } => {
-                warn!(%server, %token, step, why = public_reason(&why), "cannot end the server; the machine may have to be reset");
+                warn!(%server, %token, step, why = why.public(), "cannot end the server; the machine may have to be reset");
                 status(ServerStatus::Stuck { step: step.to_owned(), why })
             }
             _ => return debug!(%server, "nothing to report"),

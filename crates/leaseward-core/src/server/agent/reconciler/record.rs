@@ -20,7 +20,7 @@ use std::time::Duration;
 use leaseward_machine::Adopted;
 use leaseward_state::command::ServerReport;
 use leaseward_state::server::{Connection, ServerSpec, ServerStatus};
-use leaseward_state::{FencingToken, Revision};
+use leaseward_state::{Failure, FencingToken, Revision};
 use tokio::time::Instant;
 
 use crate::limits::ADOPTED_READY_TIMEOUT;
@@ -115,7 +115,7 @@ pub(super) struct Adoption {
 #[derive(Default)]
 pub(super) struct FailureState {
     /// Why the current run is failing.
-    pub(super) cause: Option<String>,
+    pub(super) cause: Option<Failure>,
     /// Whether a hook has asked for a later retry.
     pub(super) is_retry_requested: bool,
     /// The token that a failed stop step holds up. A start must not hide that status.

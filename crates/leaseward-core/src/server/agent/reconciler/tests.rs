@@ -240,8 +240,7 @@ fn new_spec_is_applied_in_place_and_only_the_new_run_can_fail() {
 #[test]
 fn start_that_a_hook_defers_is_retried_after_a_pause() {
     let mut agent = Agent::starting();
-    let hook =
-        |outcome| Err(Error::Hook { server: "web".into(), step: HookStep::PreStart, outcome, why: String::new() });
+    let hook = |outcome| Err(Error::Hook { server: "web".into(), step: HookStep::PreStart, outcome, why: "".into() });
     for _ in 0..3 {
         assert_eq!([agent.started(hook(HookOutcome::TryLater)), agent.wait(TRY_LATER_PAUSE / 2)].concat(), NOTHING);
         assert_eq!(agent.wait(TRY_LATER_PAUSE / 2), ["Start 7"]);
@@ -260,7 +259,7 @@ fn failed_launch_is_reported_only_once_no_attempt_is_alive() {
 #[test]
 fn leftovers_of_an_earlier_run_are_retried_with_backoff_until_the_start_times_out() {
     let mut agent = Agent::starting();
-    let remains = || Err(Error::Remains { server: "web".into(), token: token(3), why: String::new() });
+    let remains = || Err(Error::Remains { server: "web".into(), token: token(3), why: "".into() });
     assert_eq!(agent.started(remains()), ["Stuck 7"]);
 
     let mut pauses = Vec::new();
