@@ -21,7 +21,7 @@ use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_sync::BlobStore;
-use leaseward_sync::member::{Blob, FetchError, Fetching, FetchingDelta, FetchingMany, GivenBy, Source, Waiting};
+use leaseward_sync::member::{ArrivalFuture, Blob, BlobFuture, BlobsFuture, DeltaFuture, FetchError, Source, Supplied};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
@@ -51,7 +51,7 @@ pub(crate) trait LocalVoter: Send + Sync + 'static {
 
     /// Waits while the voter receives these blobs, or may be about to request them. Calls `on_arrival` with those that
     /// arrive. Cancel safe.
-    fn watch<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a>;
+    fn watch<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> ArrivalFuture<'a>;
 }
 
 /// The voters that an agent knows.
@@ -274,7 +274,7 @@ impl Source for VoterSource {
         pushed + voters.values().map(|voter| voter.client.bytes_heard()).sum::<u64>()
     }
 
-    fn fetch(&self, digest: Digest) -> Fetching<'_> {
+    fn fetch(&self, digest: Digest) -> BlobFuture<'_> {
         Box::pin(async move {
             let digests = [digest];
             self.fetch_many(&digests, 0).await?.given.pop().map(|(_, blob)| blob).ok_or_else(|| FetchError {
@@ -285,7 +285,7 @@ impl Source for VoterSource {
         })
     }
 
-    fn fetch_many<'a>(&'a self, digests: &'a [Digest], rotation: usize) -> FetchingMany<'a> {
+    fn fetch_many<'a>(&'a self, digests: &'a [Digest], rotation: usize) -> BlobsFuture<'a> {
         Box::pin(async move {
             let (mut failures, mut responses) = (BTreeMap::new(), 0);
             let (voters, request) = (self.voters(rotation), RpcRequest::GetFrames(digests.to_vec()));
@@ -294,7 +294,7 @@ impl Source for VoterSource {
                     Ok(response) => {
                         responses += 1;
                         match classify_response(digests, response) {
-                            FetchOutcome::Blobs(given) => return Ok(GivenBy { who: voter.address.clone(), given }),
+                            FetchOutcome::Blobs(given) => return Ok(Supplied { who: voter.address.clone(), given }),
                             FetchOutcome::Missing(why) => why,
                             FetchOutcome::Wrong(why) => {
                                 voter.refuse(why);
@@ -319,7 +319,7 @@ impl Source for VoterSource {
         (self.local)().is_some_and(|local| local.store().lacking(&[digest]).is_empty())
     }
 
-    fn wait_here<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
+    fn wait_here<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> ArrivalFuture<'a> {
         Box::pin(async move {
             if let Some(local) = (self.local)() {
                 local.watch(digests, on_arrival).await;
@@ -342,10 +342,10 @@ impl Source for VoterSource {
         }
     }
 
-    fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> FetchingDelta<'a> {
+    fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> DeltaFuture<'a> {
         Box::pin(async move {
             if let Some(given) = (self.local)().and_then(|local| local.committed(set, base, next)) {
-                return Some(GivenBy { who: "this machine's voter".to_owned(), given });
+                return Some(Supplied { who: "this machine's voter".to_owned(), given });
             }
             if let Some(local) = (self.local)().filter(|local| local.is_receiving(&[next])) {
                 local.watch(vec![next], &|_| ()).await;
@@ -357,7 +357,7 @@ impl Source for VoterSource {
                     // The local voter was offline together with this member, so it may lack the version too.
                     Ok(RpcResponse::Delta(None)) if voter.is_local && may_lag => may_lag = false,
                     Ok(RpcResponse::Delta(delta)) => {
-                        return delta.map(|given| GivenBy { who: voter.address.clone(), given });
+                        return delta.map(|given| Supplied { who: voter.address.clone(), given });
                     }
                     Ok(_) | Err(_) => {}
                 }

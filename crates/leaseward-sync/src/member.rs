@@ -142,11 +142,11 @@ pub struct FetchError {
 }
 
 /// A pending blob fetch. Drop it to cancel.
-pub type Fetching<'a> = Pin<Box<dyn Future<Output = Result<Blob, FetchError>> + Send + 'a>>;
+pub type BlobFuture<'a> = Pin<Box<dyn Future<Output = Result<Blob, FetchError>> + Send + 'a>>;
 
 /// Fetched data and the voter that supplied it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GivenBy<T> {
+pub struct Supplied<T> {
     /// The supplier, as passed to [`Source::refuse`].
     pub who: String,
     /// The data, not yet verified.
@@ -154,29 +154,29 @@ pub struct GivenBy<T> {
 }
 
 /// A pending fetch of several blobs. Drop it to cancel.
-pub type FetchingMany<'a> = Pin<Box<dyn Future<Output = Result<GivenBy<Vec<(Digest, Blob)>>, FetchError>> + Send + 'a>>;
+pub type BlobsFuture<'a> = Pin<Box<dyn Future<Output = Result<Supplied<Vec<(Digest, Blob)>>, FetchError>> + Send + 'a>>;
 
 /// A pending delta fetch. Drop it to cancel.
-pub type FetchingDelta<'a> = Pin<Box<dyn Future<Output = Option<GivenBy<SharedBytes>>> + Send + 'a>>;
+pub type DeltaFuture<'a> = Pin<Box<dyn Future<Output = Option<Supplied<SharedBytes>>> + Send + 'a>>;
 
 /// A wait for blobs that are already in transit to this machine.
-pub type Waiting<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+pub type ArrivalFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// Supplies blobs from any voter, nearest first. Every method must finish in bounded time and be cancel safe, because a
 /// newer version cancels the fetch.
 pub trait Source: Send + Sync + 'static {
     /// Fetches a blob.
-    fn fetch(&self, digest: Digest) -> Fetching<'_>;
+    fn fetch(&self, digest: Digest) -> BlobFuture<'_>;
 
     /// Fetches at least one of these blobs. Different values of `voter_index` spread requests over equally near voters.
-    fn fetch_many<'a>(&'a self, digests: &'a [Digest], voter_index: usize) -> FetchingMany<'a> {
+    fn fetch_many<'a>(&'a self, digests: &'a [Digest], voter_index: usize) -> BlobsFuture<'a> {
         let _ = voter_index;
         Box::pin(async move {
             let given = match digests.first() {
                 Some(first) => vec![(*first, self.fetch(*first).await?)],
                 None => Vec::new(),
             };
-            Ok(GivenBy { who: "the source".to_owned(), given })
+            Ok(Supplied { who: "the source".to_owned(), given })
         })
     }
 
@@ -189,7 +189,7 @@ pub trait Source: Send + Sync + 'static {
 
     /// Waits for those blobs that are already in transit to this machine, and calls `on_arrival` as they arrive. Cancel
     /// safe.
-    fn wait_here<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
+    fn wait_here<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> ArrivalFuture<'a> {
         let _ = (digests, on_arrival);
         Box::pin(async {})
     }
@@ -216,7 +216,7 @@ pub trait Source: Send + Sync + 'static {
     }
 
     /// Fetches a delta from the manifest `base` to `next`, if one is available.
-    fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> FetchingDelta<'a> {
+    fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> DeltaFuture<'a> {
         let _ = (set, base, next);
         Box::pin(async { None })
     }
@@ -240,40 +240,40 @@ pub trait Gate: Send + Sync + 'static {
     }
 
     /// Waits for a drain slot. At most `limit` machines are out at once, or one if `limit` is 0. Cancel safe.
-    fn turn<'a>(&'a self, set: &'a SetName, limit: u32) -> Turning<'a> {
+    fn acquire_slot<'a>(&'a self, set: &'a SetName, limit: u32) -> DrainSlotFuture<'a> {
         let _ = (set, limit);
         Box::pin(async { None })
     }
 
     /// Takes the machine out because of a set. Returns when its sessions have ended, or after `timeout`.
-    fn leave<'a>(&'a self, set: &'a SetName, timeout: std::time::Duration) -> Leaving<'a>;
+    fn leave<'a>(&'a self, set: &'a SetName, timeout: std::time::Duration) -> DrainFuture<'a>;
 
     /// Puts the machine back, as far as this set is concerned.
     fn come_back(&self, set: &SetName);
 }
 
 /// A drain slot: permission to be out of the load balancer. Dropping it frees the slot for the next machine.
-pub trait Turn: Send + Sync {
+pub trait DrainSlot: Send + Sync {
     /// Completes when the slot may have passed to another machine because this one was unreachable. Cancel safe.
-    fn lost(&self) -> Leaving<'_>;
+    fn lost(&self) -> DrainFuture<'_>;
 }
 
 /// A wait for a drain slot. Yields `None` if no slot is needed.
-pub type Turning<'a> = Pin<Box<dyn Future<Output = Option<Arc<dyn Turn>>> + Send + 'a>>;
+pub type DrainSlotFuture<'a> = Pin<Box<dyn Future<Output = Option<Arc<dyn DrainSlot>>> + Send + 'a>>;
 
 /// A wait for a drain to finish, or for a drain slot to be lost.
-pub type Leaving<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+pub type DrainFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// The gate for a machine without a load balancer.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Ungated;
+pub struct NoGate;
 
-impl Gate for Ungated {
+impl Gate for NoGate {
     fn lacks(&self, _: &SetName) -> bool {
         false
     }
 
-    fn leave<'a>(&'a self, _: &'a SetName, _: std::time::Duration) -> Leaving<'a> {
+    fn leave<'a>(&'a self, _: &'a SetName, _: std::time::Duration) -> DrainFuture<'a> {
         Box::pin(async {})
     }
 

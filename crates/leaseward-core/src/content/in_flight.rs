@@ -20,7 +20,7 @@ use leaseward_raft::{BlobSender, NodeId};
 use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_sync::member::Waiting;
+use leaseward_sync::member::ArrivalFuture;
 use leaseward_sync::{BlobStore, DigestSet};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -247,7 +247,7 @@ impl LocalVoter for Arrivals {
         self.transfers().pushes.values().map(|push| push.received.bytes()).sum()
     }
 
-    fn watch<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
+    fn watch<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> ArrivalFuture<'a> {
         Box::pin(async move {
             self.wait(digests, |left| self.is_receiving(left), VOTER_REQUEST_TIMEOUT, on_arrival).await;
         })

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::cache::Cache;
 use super::disk::Disk;
-use super::{Blob, FetchError, GivenBy, Source, WantedVersion};
+use super::{Blob, FetchError, Source, Supplied, WantedVersion};
 use crate::error::Error;
 use crate::format::delta::{Delta, bad};
 use crate::format::frame;
@@ -277,7 +277,7 @@ impl Fetch {
             // Without a live version, request a delta from the empty tree.
             _ => empty_tree(),
         };
-        let GivenBy { who: supplier, given: bytes } = self.source.delta(&self.set, base, want.manifest).await?;
+        let Supplied { who: supplier, given: bytes } = self.source.delta(&self.set, base, want.manifest).await?;
         let (fetch, set) = (self.clone(), &self.set);
         match self.gate.guard_write(move || fetch.apply_delta(bytes.as_slice(), base, want.manifest)).await {
             Ok(decoded) => decoded,
@@ -397,7 +397,7 @@ impl Fetch {
         let mut tries = 0;
         while !remaining.is_empty() {
             let digests: Vec<Digest> = remaining.iter().copied().collect();
-            let GivenBy { who: supplier, given: received } = self.source.fetch_many(&digests, voter_index).await?;
+            let Supplied { who: supplier, given: received } = self.source.fetch_many(&digests, voter_index).await?;
             let (cache, wanted) = (Arc::clone(&self.cache), remaining.clone());
             let (cached, problem) = self.gate.guard_write(move || cache_requested(&cache, &wanted, &received)).await?;
             remaining.retain(|digest| !cached.contains(digest));

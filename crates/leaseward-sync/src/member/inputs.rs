@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::backoff::Throttle;
 use super::template::{RendererHandle, reads};
-use super::{Turning, WantedVersion};
+use super::{DrainSlotFuture, WantedVersion};
 use crate::error::{Error, Result};
 use crate::limits::{
     INPUT_EXACT_ROUNDS, INPUT_POLL_INTERVAL, INPUT_RETRY_DELAY_MAX, INPUT_ROUNDS_MAX, SETTLE_WAITS_MAX,
@@ -49,7 +49,7 @@ pub trait InputSource: Send + Sync + 'static {
     fn poll<'a>(&'a self, set: &'a SetName, version: u64, reads: &'a InputReads, seen: Option<u64>) -> Polling<'a>;
 
     /// Waits until this machine may run a reload that only some machines may run at once. Cancel safe.
-    fn turn<'a>(&'a self, _spec: &'a SetSpec) -> Turning<'a> {
+    fn acquire_slot<'a>(&'a self, _spec: &'a SetSpec) -> DrainSlotFuture<'a> {
         Box::pin(async { None })
     }
 }

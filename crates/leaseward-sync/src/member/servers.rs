@@ -22,12 +22,12 @@ pub struct ServerReload {
 }
 
 /// A reload in progress.
-pub type Reloading<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>>;
+pub type ReloadFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>>;
 
 /// The servers on this machine.
 pub trait Servers: Debug + Send + Sync + 'static {
     /// Reloads a server in bounded time. Succeeds without effect if the server does not run here.
-    fn reload(&self, reload: ServerReload) -> Reloading<'_>;
+    fn reload(&self, reload: ServerReload) -> ReloadFuture<'_>;
 }
 
 /// A machine that runs no servers.
@@ -35,7 +35,7 @@ pub trait Servers: Debug + Send + Sync + 'static {
 pub(super) struct NoServers;
 
 impl Servers for NoServers {
-    fn reload(&self, _: ServerReload) -> Reloading<'_> {
+    fn reload(&self, _: ServerReload) -> ReloadFuture<'_> {
         Box::pin(async { Ok(()) })
     }
 }

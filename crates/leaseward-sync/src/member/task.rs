@@ -42,7 +42,7 @@ use super::inputs::Inputs;
 use super::open_set::OpenSet;
 use super::prepare::PreparedVersion;
 use super::servers::Servers;
-use super::{Claims, Gate, Report, Source, Turn, Wanted, WantedSet, WantedVersion, live_at, secrets};
+use super::{Claims, DrainSlot, Gate, Report, Source, Wanted, WantedSet, WantedVersion, live_at, secrets};
 use crate::error::{Error, Result};
 use crate::format::secret::Keys;
 use crate::fs::owner::Owners;
@@ -163,7 +163,7 @@ pub(crate) struct TaskState {
     /// The backoff for drains whose reload fails.
     failed_drains: Pace,
     /// The drain slot, which makes other machines wait while this one is out.
-    drain_slot: Option<Arc<dyn Turn>>,
+    drain_slot: Option<Arc<dyn DrainSlot>>,
     /// When the drain began, and the version that it is currently for.
     drain_started: Option<(Instant, WantedVersion)>,
 }

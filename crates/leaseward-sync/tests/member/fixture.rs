@@ -13,8 +13,8 @@ use leaseward_state::name::SetName;
 use leaseward_sync::format::frame;
 use leaseward_sync::format::manifest;
 use leaseward_sync::member::{
-    Blob, FetchError, Fetching, FetchingDelta, FetchingMany, Gate, GivenBy, Leaving, Member, MemberConfig, Report,
-    Source, Wanted, WantedSet, WantedVersion,
+    Blob, BlobFuture, BlobsFuture, DeltaFuture, DrainFuture, FetchError, Gate, Member, MemberConfig, Report, Source,
+    Supplied, Wanted, WantedSet, WantedVersion,
 };
 use leaseward_sync::{digest_of, scan};
 use tempfile::TempDir;
@@ -58,7 +58,7 @@ pub(crate) fn take(times: &Mutex<BTreeMap<Digest, usize>>, digest: Digest) -> bo
 }
 
 impl Source for Voter {
-    fn fetch(&self, digest: Digest) -> Fetching<'_> {
+    fn fetch(&self, digest: Digest) -> BlobFuture<'_> {
         Box::pin(async move {
             if self.stuck.lock().unwrap().contains(&digest) {
                 self.stuck_requested.notify_one();
@@ -80,7 +80,7 @@ impl Source for Voter {
         })
     }
 
-    fn fetch_many<'a>(&'a self, digests: &'a [Digest], _: usize) -> FetchingMany<'a> {
+    fn fetch_many<'a>(&'a self, digests: &'a [Digest], _: usize) -> BlobsFuture<'a> {
         Box::pin(async move {
             let decrement = |remaining: usize| remaining.checked_sub(1);
             let given =
@@ -90,13 +90,13 @@ impl Source for Voter {
                 } else {
                     vec![(digests[0], self.fetch(digests[0]).await?)]
                 };
-            Ok(GivenBy { who: "voter 1".to_owned(), given })
+            Ok(Supplied { who: "voter 1".to_owned(), given })
         })
     }
 
-    fn delta<'a>(&'a self, _: &'a SetName, _: Digest, _: Digest) -> FetchingDelta<'a> {
+    fn delta<'a>(&'a self, _: &'a SetName, _: Digest, _: Digest) -> DeltaFuture<'a> {
         let given = self.delta.lock().unwrap().clone();
-        Box::pin(async move { given.map(|given| GivenBy { who: "voter 2".to_owned(), given: given.into() }) })
+        Box::pin(async move { given.map(|given| Supplied { who: "voter 2".to_owned(), given: given.into() }) })
     }
 
     fn is_here(&self, digest: Digest) -> bool {
@@ -163,7 +163,7 @@ impl Gate for MockGate {
         false
     }
 
-    fn leave<'a>(&'a self, _: &'a SetName, within: Duration) -> Leaving<'a> {
+    fn leave<'a>(&'a self, _: &'a SetName, within: Duration) -> DrainFuture<'a> {
         self.0.lock().unwrap().push("leave");
         Box::pin(async move {
             if self.1.load(Ordering::Relaxed) {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use leaseward_os::{TaskSet, spawn};
 use leaseward_state::{LeaseName, MachineName, SetName};
 use leaseward_sync::digest_of;
-use leaseward_sync::member::{Gate, Leaving, Turn, Turning};
+use leaseward_sync::member::{DrainFuture, DrainSlot, DrainSlotFuture, Gate};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -42,8 +42,8 @@ struct HeldSlot {
     _release_guard: DropGuard,
 }
 
-impl Turn for HeldSlot {
-    fn lost(&self) -> Leaving<'_> {
+impl DrainSlot for HeldSlot {
+    fn lost(&self) -> DrainFuture<'_> {
         Box::pin(self.lost.cancelled())
     }
 }
@@ -60,7 +60,7 @@ impl DrainSlots {
     }
 
     /// Waits for a slot: to drain for a set, or else to reload.
-    pub(super) async fn take(&self, set: Option<&SetName>, slot_count: u32) -> Option<Arc<dyn Turn>> {
+    pub(super) async fn take(&self, set: Option<&SetName>, slot_count: u32) -> Option<Arc<dyn DrainSlot>> {
         let mut held = self.held.lock().await;
         if let Some(slot) = held.upgrade().filter(|slot| !slot.lost.is_cancelled()) {
             return Some(slot);
@@ -154,11 +154,11 @@ impl Gate for DrainSlots {
         self.readiness.set_gone(set, is_gone);
     }
 
-    fn turn<'a>(&'a self, set: &'a SetName, slot_count: u32) -> Turning<'a> {
+    fn acquire_slot<'a>(&'a self, set: &'a SetName, slot_count: u32) -> DrainSlotFuture<'a> {
         Box::pin(self.take(Some(set), slot_count.max(1)))
     }
 
-    fn leave<'a>(&'a self, set: &'a SetName, timeout: Duration) -> Leaving<'a> {
+    fn leave<'a>(&'a self, set: &'a SetName, timeout: Duration) -> DrainFuture<'a> {
         Box::pin(self.readiness.leave(set, timeout))
     }
 

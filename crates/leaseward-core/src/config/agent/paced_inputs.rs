@@ -9,7 +9,7 @@ use leaseward_machine::supervisor::Phase;
 use leaseward_state::SetName;
 use leaseward_state::config::InputReads;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_sync::member::{InputSource, Polling, Turning};
+use leaseward_sync::member::{DrainSlotFuture, InputSource, Polling};
 
 use super::drain_slots::DrainSlots;
 use crate::config::inputs::ClusterInputs;
@@ -26,7 +26,7 @@ impl InputSource for PacedInputs {
         self.inputs.poll(set, version, reads, seen)
     }
 
-    fn turn<'a>(&'a self, spec: &'a SetSpec) -> Turning<'a> {
+    fn acquire_slot<'a>(&'a self, spec: &'a SetSpec) -> DrainSlotFuture<'a> {
         Box::pin(async move {
             let action = spec.reload.as_ref()?.action();
             let slot_count = spec.rollout.max_unavailable;

@@ -9,7 +9,7 @@ use leaseward_machine::{Error, Exec, ExecOutput, Supervisor};
 use leaseward_state::server::{Exit, Reload};
 use leaseward_state::{Failure, FencingToken, MachineName, ServerName};
 use leaseward_sync::limits::OUTPUT_BYTES_MAX;
-use leaseward_sync::member::servers::{Reloading, ServerReload, Servers};
+use leaseward_sync::member::servers::{ReloadFuture, ServerReload, Servers};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -33,7 +33,7 @@ impl std::fmt::Debug for Reloader {
 }
 
 impl Servers for Reloader {
-    fn reload(&self, reload: ServerReload) -> Reloading<'_> {
+    fn reload(&self, reload: ServerReload) -> ReloadFuture<'_> {
         Box::pin(async move {
             let ServerReload { server, action, environment, timeout, .. } = reload;
             let Some(token) = self.bounded(self.outdated(&server)).await?.map_err(|error| error.to_string())? else {

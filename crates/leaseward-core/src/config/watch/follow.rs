@@ -20,7 +20,7 @@ use leaseward_state::{Code, Revision, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::{frame, manifest};
 use leaseward_sync::limits::{BLOB_BYTES_MAX, CORRUPT_TRIES, FRAMES_PER_REQUEST_MAX};
-use leaseward_sync::member::{Blob, GivenBy, Source};
+use leaseward_sync::member::{Blob, Source, Supplied};
 use tokio::time::{interval, sleep};
 use tracing::debug;
 
@@ -230,7 +230,7 @@ impl FileFollower {
         while !left.is_empty() {
             let batch = &left[..left.len().min(FRAMES_PER_REQUEST_MAX)];
             let response = self.source.fetch_many(batch, turn).await;
-            let GivenBy { who: voter, given: blobs } =
+            let Supplied { who: voter, given: blobs } =
                 response.map_err(|error| failed(Code::ContentMissing.as_str(), error.to_string()))?;
             if blobs.is_empty() {
                 return Err(failed(

@@ -69,7 +69,7 @@ impl SetTask {
     async fn drain_with_slot(&mut self, goal: WantedVersion, spec: &SetSpec) {
         loop {
             if self.state.drain_slot.is_none() {
-                self.state.drain_slot = self.gate.turn(&self.set, spec.rollout.max_unavailable).await;
+                self.state.drain_slot = self.gate.acquire_slot(&self.set, spec.rollout.max_unavailable).await;
             }
             let Some(slot) = self.state.drain_slot.clone() else { return self.drain(goal, spec).await };
             tokio::select! {

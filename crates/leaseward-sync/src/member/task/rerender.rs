@@ -125,7 +125,7 @@ impl SetTask {
             if let Some(pause) = pause {
                 sleep(pause).await;
             }
-            source.turn(&want.spec).await
+            source.acquire_slot(&want.spec).await
         };
         let Some(slot) = self.unless_superseded(want, slot).await else { return Ok(Outcome::Superseded) };
         if slot.is_some() || pause.is_some() {
