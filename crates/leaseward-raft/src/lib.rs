@@ -15,7 +15,6 @@
 pub mod consensus;
 mod database;
 mod hosting;
-mod legacy;
 pub mod limits;
 pub mod replica;
 pub mod settings;

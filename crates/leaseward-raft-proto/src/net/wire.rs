@@ -12,6 +12,7 @@ mod block;
 mod handshake;
 pub(super) mod idle;
 mod outcome;
+pub mod own_cluster;
 mod renewal;
 mod security;
 pub mod timer;

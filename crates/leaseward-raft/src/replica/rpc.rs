@@ -29,11 +29,10 @@ use leaseward_state::propose::NotCommitted;
 use tokio::time::Instant;
 
 use crate::consensus::peer_acks::Arrival;
-use crate::legacy;
 use crate::net::caller::{Caller, Credential};
 use crate::net::listener::Serve;
 use crate::net::origin::Origin;
-use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
+use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome, own_cluster};
 use crate::net::{BytesReceived, Executors};
 use crate::replica::agent_queries::AgentQueries;
 use crate::replica::blobs::Content;
@@ -91,10 +90,10 @@ impl Serve for Server {
 
         let identity = server.node.identity();
         if hello.cluster.is_some_and(|cluster| cluster != identity.cluster) {
-            return refused(Code::WrongCluster, legacy::wrong_cluster(identity.cluster));
+            return refused(Code::WrongCluster, own_cluster::encode(identity.cluster));
         }
         if let Some(successor) = server.health.superseded_by().filter(|_| hello.node.is_some()) {
-            return refused(Code::WrongCluster, legacy::wrong_cluster(successor));
+            return refused(Code::WrongCluster, own_cluster::encode(successor));
         }
 
         match hello.node {

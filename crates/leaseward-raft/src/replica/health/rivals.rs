@@ -21,11 +21,10 @@ use tokio::time::{sleep, timeout};
 
 use super::Health;
 use super::marker::former_peers;
-use crate::legacy;
 use crate::limits::{CONNECT_TIMEOUT, CONNECT_WAIT, HELLO_TIMEOUT};
 use crate::net::connection::{CallError, Connection};
 use crate::net::connector::Connector;
-use crate::net::wire::Hello;
+use crate::net::wire::{Hello, own_cluster};
 use crate::replica::local::LocalNode;
 use crate::replica::restore::peers::Peers;
 use crate::storage::cluster_id::{ClusterId, ClusterRelation};
@@ -147,7 +146,7 @@ impl Rivals {
             };
             let (is_deciding, serves_alone) = (code == Code::NodeOpening, code == Code::AlreadyExists);
             if is_deciding || serves_alone || code == Code::WrongCluster {
-                let cluster = ClusterId::of(legacy::cluster_in(&why)?);
+                let cluster = own_cluster::decode(&why)?;
                 let is_rival = cluster != own && cluster.lineage() == own.lineage();
                 return is_rival.then_some(Rival { address, cluster, is_deciding, serves_alone });
             }
@@ -173,9 +172,9 @@ impl Health {
         let is_recovered = own.generation().0 > 0;
         let serves_alone = || is_recovered && self.view.membership().nodes.len() == 1 && !self.is_halted();
         match hello.cluster.filter(|_| hello.node.is_none()).map(ClusterId::of) {
-            Some(_) if is_deciding => refused(Code::NodeOpening, legacy::wrong_cluster(own.id())),
+            Some(_) if is_deciding => refused(Code::NodeOpening, own_cluster::encode(own.id())),
             Some(prober) if own.meets(prober) == ClusterRelation::Later && serves_alone() => {
-                refused(Code::AlreadyExists, legacy::wrong_cluster(own.id()))
+                refused(Code::AlreadyExists, own_cluster::encode(own.id()))
             }
             _ if is_deciding => refused(code(Code::NodeOpening), "it checks that no other node was recovered".into()),
             _ => Ok(()),

@@ -19,8 +19,7 @@ use tracing::{error, warn};
 
 use super::Health;
 use super::marker::{Divergence, SUPERSEDED};
-use crate::legacy;
-use crate::net::wire::RpcRequest;
+use crate::net::wire::{RpcRequest, own_cluster};
 use crate::replica::local::PROBE_TIMEOUT;
 use crate::runtime::background;
 use crate::storage::cluster_id::{ClusterId, ClusterRelation};
@@ -42,10 +41,9 @@ pub(crate) async fn run(weak: Weak<Health>, on_disk: Membership) {
         }
         let (Some(health), (address, refusal)) = (weak.upgrade(), refusals.borrow_and_update().clone()) else { return };
         let own = ClusterId::of(health.node.identity().cluster);
-        let successor =
-            legacy::cluster_in(&refusal).filter(|id| own.meets(ClusterId::of(*id)) == ClusterRelation::Later);
+        let successor = own_cluster::decode(&refusal).filter(|other| own.meets(*other) == ClusterRelation::Later);
         if let Some(successor) = successor.filter(|_| !SafetyRule::StandDown.is_disabled()) {
-            health.stop_superseded(successor, &address).await;
+            health.stop_superseded(successor.id(), &address).await;
         }
     }
 

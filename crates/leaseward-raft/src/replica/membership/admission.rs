@@ -18,10 +18,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::consensus::confirm::is_quorum;
-use crate::legacy;
 use crate::limits::{PEER_WAIT_LOGGED_AFTER, SILENT_MAX};
 use crate::net::connection::{CallError, Connection};
-use crate::net::wire::{Hello, NodeStatus, RpcRequest, RpcResponse};
+use crate::net::wire::{Hello, NodeStatus, RpcRequest, RpcResponse, own_cluster};
 use crate::replica::local::exchange;
 use crate::replica::membership::Members;
 use crate::replica::open::OpenedStores;
@@ -248,8 +247,8 @@ fn status_in(response: Result<RpcResponse, CallError>) -> Option<NodeStatus> {
 /// Returns whether a peer's cluster was restored from `own`. The refusal's text counts only if the handshake named no
 /// other cluster.
 fn is_later_generation(own: u128, handshake: Option<u128>, refusal: &str) -> bool {
-    let other = handshake.filter(|other| *other != own).or_else(|| legacy::cluster_in(refusal));
-    other.is_some_and(|other| ClusterId::of(own).meets(ClusterId::of(other)) == ClusterRelation::Later)
+    let other = handshake.filter(|other| *other != own).map(ClusterId::of).or_else(|| own_cluster::decode(refusal));
+    other.is_some_and(|other| ClusterId::of(own).meets(other) == ClusterRelation::Later)
 }
 
 #[cfg(test)]
@@ -293,10 +292,10 @@ mod tests {
         let (own, later, foreign) = (first.id(), first.restored(Generation(1), 7).id(), ClusterId::first(2 << 64).id());
         assert!(is_later_generation(own, Some(later), "reworded"));
         assert!(!is_later_generation(later, Some(own), "reworded"));
-        assert!(!is_later_generation(own, Some(foreign), &legacy::wrong_cluster(later)));
+        assert!(!is_later_generation(own, Some(foreign), &own_cluster::encode(later)));
         for handshake in [None, Some(own)] {
-            assert!(is_later_generation(own, handshake, &legacy::wrong_cluster(later)));
-            assert!(!is_later_generation(own, handshake, &legacy::wrong_cluster(foreign)));
+            assert!(is_later_generation(own, handshake, &own_cluster::encode(later)));
+            assert!(!is_later_generation(own, handshake, &own_cluster::encode(foreign)));
             assert!(!is_later_generation(own, handshake, "reworded"));
         }
     }

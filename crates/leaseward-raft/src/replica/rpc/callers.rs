@@ -17,17 +17,17 @@ use leaseward_state::poll::Respond;
 use leaseward_state::tls::Subject;
 use leaseward_state::{Code, Command, Request, SessionId, SetName, State, TokenName, UnixMillis};
 
+use crate::codec;
 use crate::consensus::wakeups::Topic;
 use crate::limits::HELLO_TIMEOUT;
 use crate::net::caller::{Caller, Credential};
 use crate::net::origin::Origin;
-use crate::net::wire::{EnrolRequest, Hello, Outcome, RpcRequest, RpcResponse, VersionOrder};
+use crate::net::wire::{EnrolRequest, Hello, Outcome, RpcRequest, RpcResponse, VersionOrder, own_cluster};
 use crate::replica::rpc::PeerServer;
 use crate::replica::rpc::permissions::permits;
 use crate::runtime::clock::wall_millis;
 use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::tls::TlsError;
-use crate::{codec, legacy};
 
 fn denied(reason: impl std::fmt::Display) -> TlsError {
     TlsError::new(Code::PermissionDenied, reason)
@@ -152,7 +152,7 @@ impl PeerServer {
             Credential::Anonymous | Credential::Program(_) | Credential::Invalid(_) => None,
         };
         name.into_iter().for_each(|name| self.health.earlier_callers.record(name));
-        Err(TlsError::new(Code::WrongCluster, legacy::wrong_cluster(own_cluster)))
+        Err(TlsError::new(Code::WrongCluster, own_cluster::encode(own_cluster)))
     }
 
     /// Authorizes a request, and handles it.
