@@ -40,7 +40,7 @@ async fn unbounded_template_is_refused_and_the_agent_survives() {
 }
 
 /// Returns the parent and the processor time, in ticks of 10 ms, of a filler that runs.
-fn filler(pid: u32) -> Option<(u32, u64)> {
+fn renderer(pid: u32) -> Option<(u32, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
     let is_renderer = fs::read(format!("/proc/{pid}/cmdline")).ok()?.ends_with(b"\0fill-in\0");
@@ -58,7 +58,7 @@ async fn abandoned_render_is_cancelled() {
         eventually("it computes", async || {
             let all = fs::read_dir("/proc").expect("it is there").flatten();
             let mut pids = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-            found = pids.find(|pid| filler(*pid).is_some_and(|(parent, ticks)| parent == agent && ticks > 0));
+            found = pids.find(|pid| renderer(*pid).is_some_and(|(parent, ticks)| parent == agent && ticks > 0));
             found.is_some()
         })
         .await;
@@ -67,7 +67,7 @@ async fn abandoned_render_is_cancelled() {
             false => lab.kill_agent(0),
         }
         eventually("it ends", async || {
-            let runs = found.and_then(filler);
+            let runs = found.and_then(renderer);
             assert!(runs.is_none_or(|(_, ticks)| ticks < 900), "it uses up its time");
             runs.is_none()
         })

@@ -56,7 +56,7 @@ use crate::fs::location::resolved;
 use crate::install::files::LIVE;
 use crate::install::tree::{SetDirs, is_record};
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
-use crate::member::template::{Facts, Filler};
+use crate::member::template::{Facts, RendererProgram};
 use crate::origin::Origin;
 
 /// As [`Member::spawn_with_servers`], for a member whose templates can read the cluster.
@@ -289,7 +289,7 @@ pub struct MemberConfig {
     pub keys: Keys,
     /// The program that renders templates. With `None` they are rendered in this process, where a template can exhaust
     /// memory or cause an abort.
-    pub filler: Option<Filler>,
+    pub renderer: Option<RendererProgram>,
     /// Each set is installed at `<config_dir>/<set>`. The directory is created if it is missing.
     pub config_dir: PathBuf,
     /// The directory for tree records and partly fetched versions.
@@ -309,7 +309,7 @@ impl MemberConfig {
         Self {
             facts: Facts::default(),
             keys: Keys::default(),
-            filler: None,
+            renderer: None,
             config_dir: config_dir.into(),
             state_dir: state_dir.into(),
             targets: BTreeMap::new(),
@@ -468,7 +468,7 @@ async fn run(
                     facts: Arc::clone(&facts),
                     declared: Arc::clone(&facts),
                     keys: Arc::clone(&keys),
-                    filler: config.filler.clone(),
+                    renderer: config.renderer.clone(),
                     terms: RenderInputs::of(now[&set].attempt, &now[&set].spec, &facts.labels),
                     set,
                     state: TaskState::default(),

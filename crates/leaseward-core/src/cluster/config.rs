@@ -79,6 +79,6 @@ impl Cluster {
     /// [`Error::Name`] if `set` is not a valid set name.
     #[cfg(feature = "server")]
     pub fn sync(&self, set: &str, target: impl Into<PathBuf>, state_dir: impl Into<PathBuf>) -> Result<SyncRequest> {
-        Ok(SyncRequest::new(&self.client, set, target.into(), state_dir.into(), host::filler())?.name(&self.name))
+        Ok(SyncRequest::new(&self.client, set, target.into(), state_dir.into(), host::renderer())?.name(&self.name))
     }
 }

@@ -12,7 +12,7 @@ use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::spec::{DrainRule, DriftRule, SetSpec};
 use leaseward_state::{Code, SetName};
 use leaseward_sync::format::secret::{Key, Keys};
-use leaseward_sync::member::template::Filler;
+use leaseward_sync::member::template::RendererProgram;
 use leaseward_sync::member::{MemberConfig, NoGate, Report, Wanted, WantedSet, WantedVersion, spawn_with_inputs};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -50,13 +50,13 @@ impl SyncRequest {
         set: &str,
         target: PathBuf,
         state_dir: PathBuf,
-        filler: Option<Filler>,
+        renderer: Option<RendererProgram>,
     ) -> Result<Self> {
         let set = SetName::new(set)?;
         let state_dir = absolute(state_dir)?;
         let mut config = MemberConfig::new(&state_dir, &state_dir);
         config.targets.insert(set.clone(), absolute(target)?);
-        config.filler = filler;
+        config.renderer = renderer;
         Ok(Self { client: client.another(), set, config })
     }
 
@@ -132,7 +132,7 @@ impl SyncRequest {
     /// Passes each new state of the set to the member loop. Returns only with an error.
     async fn follow(&self, mut follower: FileFollower, mut view: SetView, want: &watch::Sender<Wanted>) -> Result<()> {
         loop {
-            if view.spec.templates && self.config.filler.is_none() {
+            if view.spec.templates && self.config.renderer.is_none() {
                 let why = format!(
                     "config/{} uses templates, which are rendered in a child process: call \
                      `leaseward::host::run_helper` at the start of `main`",

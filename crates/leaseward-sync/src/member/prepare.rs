@@ -30,7 +30,7 @@ use crate::install::tree::{ChunkBytes, Live};
 use crate::limits::LATE_FETCH_TIMEOUT;
 use crate::member::hooks::Run;
 use crate::member::render;
-use crate::member::template::{Facts, Filler, RenderSession};
+use crate::member::template::{Facts, RenderSession, RendererProgram};
 
 /// A version that has been fetched and rendered for this member.
 #[derive(Debug, Clone)]
@@ -79,7 +79,7 @@ pub(crate) struct Member {
     pub(crate) facts: Arc<Facts>,
     pub(crate) inputs: Arc<Inputs>,
     pub(crate) keys: Arc<Keys>,
-    pub(crate) filler: Option<Filler>,
+    pub(crate) renderer: Option<RendererProgram>,
     pub(crate) servers: Arc<dyn Servers>,
     pub(crate) running: Running,
     pub(crate) state_dir: PathBuf,
@@ -120,10 +120,10 @@ impl Member {
             let (member, cache, overlaid) = (self.clone(), Arc::clone(&fetch.cache), overlaid.clone());
             async move {
                 // Dropping this future cannot stop the blocking thread, but closing `lifeline` stops the renderer.
-                let filler = member.filler.as_ref().filter(|_| member.spec.templates);
+                let renderer = member.renderer.as_ref().filter(|_| member.spec.templates);
                 let shared_inputs = Arc::clone(&member.inputs);
-                let renderer =
-                    filler.map(|filler| shared_inputs.swap_renderer(None).map_or_else(|| filler.with_lifeline(), Ok));
+                let renderer = renderer
+                    .map(|renderer| shared_inputs.swap_renderer(None).map_or_else(|| renderer.with_lifeline(), Ok));
                 let (renderer, lifeline) = renderer.transpose()?.unzip();
                 let done = blocking(move || {
                     let mut read = InputReads::default();

@@ -52,7 +52,7 @@ use crate::limits::{
 };
 use crate::member::backoff::Pace;
 use crate::member::render;
-use crate::member::template::{Facts, Filler};
+use crate::member::template::{Facts, RendererProgram};
 use maintenance::is_directory;
 use rejection::RejectionState;
 pub(super) use reload_marker::ReloadMarker;
@@ -74,7 +74,7 @@ pub(crate) struct SetTask {
     /// The facts in the agent's settings.
     pub(crate) declared: Arc<Facts>,
     pub(crate) keys: Arc<Keys>,
-    pub(crate) filler: Option<Filler>,
+    pub(crate) renderer: Option<RendererProgram>,
     pub(crate) parallel: usize,
     pub(crate) reserve: u64,
     /// The memory budget that the caches of all sets share.

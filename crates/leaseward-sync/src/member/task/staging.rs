@@ -126,7 +126,7 @@ impl SetTask {
             facts: Arc::clone(&self.facts),
             inputs: Arc::clone(&self.inputs),
             keys: Arc::clone(&self.keys),
-            filler: self.filler.clone(),
+            renderer: self.renderer.clone(),
             servers: Arc::clone(&self.servers),
             running: Running::default(),
             state_dir: self.dirs.state_dir.clone(),

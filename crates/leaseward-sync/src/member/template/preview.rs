@@ -6,7 +6,7 @@ use std::sync::Arc;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, InputReads, Manifest, ManifestNode, TemplateInputs};
 
-use super::{Facts, Filler, RenderSession};
+use super::{Facts, RenderSession, RendererProgram};
 use crate::error::{Error, Result};
 use crate::format::secret::Keys;
 use crate::member::render::{OverlaidManifest, TEMPLATE, apply_overlays, render, sources};
@@ -69,9 +69,14 @@ impl Preview {
     ///
     /// # Errors
     /// The error with which the member's rendering would fail, or [`Error::BlobMissing`].
-    pub fn render(self, blobs: &DigestMap<Vec<u8>>, keys: &Keys, filler: &Filler) -> Result<Vec<PreviewFile>> {
+    pub fn render(
+        self,
+        blobs: &DigestMap<Vec<u8>>,
+        keys: &Keys,
+        renderer: &RendererProgram,
+    ) -> Result<Vec<PreviewFile>> {
         let reason = "they read the cluster; use `leaseward config render`";
-        render_preview(&self, None, blobs, keys, filler)?
+        render_preview(&self, None, blobs, keys, renderer)?
             .ok_or_else(|| Error::unusable("cannot preview the templates", reason))
     }
 }
@@ -94,12 +99,12 @@ pub fn render_version(
     inputs: Option<&Arc<TemplateInputs>>,
     blobs: &DigestMap<Vec<u8>>,
     keys: &Keys,
-    filler: &Filler,
+    renderer: &RendererProgram,
 ) -> Result<Option<RenderedPreview>> {
-    let (filler, _lifeline) = filler.with_lifeline()?;
+    let (renderer, _lifeline) = renderer.with_lifeline()?;
     let mut read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
     let mut reads = InputReads::default();
-    let session = RenderSession::new(&preview.facts, Some(&filler)).with_inputs(inputs.cloned().unwrap_or_default());
+    let session = RenderSession::new(&preview.facts, Some(&renderer)).with_inputs(inputs.cloned().unwrap_or_default());
     let rendered = render(preview.tree.clone(), &preview.spec, session.recording(&mut reads), keys, &mut read);
     if inputs.is_none() && reads != InputReads::default() {
         return Ok(None);
@@ -116,9 +121,9 @@ pub fn render_preview(
     inputs: Option<&Arc<TemplateInputs>>,
     blobs: &DigestMap<Vec<u8>>,
     keys: &Keys,
-    filler: &Filler,
+    renderer: &RendererProgram,
 ) -> Result<Option<Vec<PreviewFile>>> {
-    let Some(rendered) = render_version(preview, inputs, blobs, keys, filler)? else { return Ok(None) };
+    let Some(rendered) = render_version(preview, inputs, blobs, keys, renderer)? else { return Ok(None) };
     let read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
 
     let node = |path: &str| rendered.manifest.entry(path).map(|entry| &entry.node);

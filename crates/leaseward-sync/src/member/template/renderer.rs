@@ -38,14 +38,14 @@ const PANICKED: u8 = 101;
 
 /// The template renderer: a program that runs [`main`] from the same build.
 #[derive(Debug, Clone)]
-pub struct Filler {
+pub struct RendererProgram {
     /// The program.
     pub exe: PathBuf,
     /// The arguments that make the program run [`main`].
     pub arguments: Vec<OsString>,
 }
 
-impl Filler {
+impl RendererProgram {
     /// Returns the running program with [`WORD`]. This works even after its file has been replaced.
     #[must_use]
     pub fn this_program() -> Self {
@@ -55,13 +55,13 @@ impl Filler {
     /// Returns the renderer with a lifeline pipe. The caller holds the write end for as long as it needs the renderer.
     pub(crate) fn with_lifeline(&self) -> Result<(RendererHandle, PipeWriter)> {
         let (lifeline, held) = io::pipe().map_err(|error| Error::io("create a pipe for", &self.exe, error))?;
-        Ok((RendererHandle { filler: self.clone(), lifeline, idle: Cell::new(None) }, held))
+        Ok((RendererHandle { renderer: self.clone(), lifeline, idle: Cell::new(None) }, held))
     }
 }
 
 /// A renderer that exits when its lifeline pipe closes. The pipe replaces its standard error, so it cannot write there.
 pub(crate) struct RendererHandle {
-    filler: Filler,
+    renderer: RendererProgram,
     lifeline: PipeReader,
     /// The process, between two templates.
     idle: Cell<Option<RendererProcess>>,
@@ -145,14 +145,14 @@ fn render_once(
 pub(crate) struct RenderSession<'a> {
     scope: Scope,
     read: Option<&'a mut InputReads>,
-    filler: Option<&'a RendererHandle>,
+    renderer: Option<&'a RendererHandle>,
     /// Whether the renderer has received this scope.
     is_scope_sent: bool,
 }
 
 impl<'a> RenderSession<'a> {
-    pub(crate) fn new(facts: &'a Facts, filler: Option<&'a RendererHandle>) -> Self {
-        Self { scope: Scope { facts: facts.clone(), ..Scope::default() }, read: None, filler, is_scope_sent: false }
+    pub(crate) fn new(facts: &'a Facts, renderer: Option<&'a RendererHandle>) -> Self {
+        Self { scope: Scope { facts: facts.clone(), ..Scope::default() }, read: None, renderer, is_scope_sent: false }
     }
 
     /// Sets what templates see of the cluster.
@@ -187,14 +187,14 @@ impl<'a> RenderSession<'a> {
     ) -> Result<Vec<u8>> {
         let (mut files, mut unrecorded) = (Files::new(), InputReads::default());
         let reason = loop {
-            let outcome = match self.filler {
+            let outcome = match self.renderer {
                 None => {
                     let read = self.read.as_deref_mut().unwrap_or(&mut unrecorded);
                     render_once(template, &Includes::new(path.to_owned(), files.clone()), &self.scope, is_secret, read)
                 }
-                Some(filler) => {
+                Some(renderer) => {
                     let kind = if is_secret { Kind::Secret } else { Kind::Template };
-                    let outcome = self.request(filler, (path, &files), template, kind);
+                    let outcome = self.request(renderer, (path, &files), template, kind);
                     outcome.map_err(|error| Error::io("render template", path, error))?
                 }
             };
@@ -217,9 +217,9 @@ impl<'a> RenderSession<'a> {
 
     /// Returns the syntax error of a template, if it has one. Blocks.
     pub(super) fn check(&mut self, template: &[u8], is_secret: bool) -> io::Result<Option<String>> {
-        let Some(filler) = self.filler else { return Ok(parse(template, is_secret).err()) };
+        let Some(renderer) = self.renderer else { return Ok(parse(template, is_secret).err()) };
         let kind = if is_secret { Kind::CheckSecret } else { Kind::Check };
-        let RenderOutcome::Refused(reason) = self.request(filler, ("", &Files::new()), template, kind)? else {
+        let RenderOutcome::Refused(reason) = self.request(renderer, ("", &Files::new()), template, kind)? else {
             return Ok(None);
         };
         Ok(Some(reason))
@@ -227,17 +227,17 @@ impl<'a> RenderSession<'a> {
 
     fn request(
         &mut self,
-        filler: &RendererHandle,
+        renderer: &RendererHandle,
         includes: (&str, &Files),
         template: &[u8],
         kind: Kind,
     ) -> io::Result<RenderOutcome> {
-        let mut idle = filler.idle.take();
+        let mut idle = renderer.idle.take();
         if !std::mem::replace(&mut self.is_scope_sent, true) {
             // The idle process may have been killed since the last render.
             idle = idle.and_then(|running| running.with_scope(&self.scope).ok());
         }
-        let mut running = idle.map_or_else(|| RendererProcess::start(filler, &self.scope), Ok)?;
+        let mut running = idle.map_or_else(|| RendererProcess::start(renderer, &self.scope), Ok)?;
 
         let mut sent = send(&mut running.input, Kind::Includes, &serde_json::to_vec(&includes)?)
             .and_then(|()| send(&mut running.input, kind, template));
@@ -258,7 +258,7 @@ impl<'a> RenderSession<'a> {
             };
         };
 
-        filler.idle.set(Some(running));
+        renderer.idle.set(Some(running));
         Ok(outcome)
     }
 }
@@ -287,9 +287,9 @@ struct RendererProcess {
 }
 
 impl RendererProcess {
-    fn start(RendererHandle { filler, lifeline, .. }: &RendererHandle, scope: &Scope) -> io::Result<Self> {
-        let mut command = Command::new(&filler.exe);
-        command.arg0("leaseward").args(&filler.arguments).env_clear().process_group(0);
+    fn start(RendererHandle { renderer, lifeline, .. }: &RendererHandle, scope: &Scope) -> io::Result<Self> {
+        let mut command = Command::new(&renderer.exe);
+        command.arg0("leaseward").args(&renderer.arguments).env_clear().process_group(0);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(lifeline.try_clone()?).spawn()?;
         let (input, output) = child.stdin.take().zip(child.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
         Self { child, input, output: BufReader::new(output) }.with_scope(scope)
@@ -395,8 +395,8 @@ mod tests {
     fn renderer_exit_that_no_template_caused_is_retryable() {
         let facts = Facts::default();
         for (exe, script) in [("/bin/sh", "kill -KILL $$"), ("/bin/sh", "exit 1"), ("/no/such/program", "")] {
-            let filler = Filler { exe: exe.into(), arguments: vec!["-c".into(), script.into()] };
-            let (renderer, _held) = filler.with_lifeline().unwrap();
+            let renderer = RendererProgram { exe: exe.into(), arguments: vec!["-c".into(), script.into()] };
+            let (renderer, _held) = renderer.with_lifeline().unwrap();
             let error = RenderSession::new(&facts, Some(&renderer))
                 .render_template("a.tmpl", b"x", false, |_| Ok(None))
                 .unwrap_err();

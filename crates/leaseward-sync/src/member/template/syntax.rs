@@ -3,7 +3,7 @@
 use leaseward_state::config::{ManifestEntry, ManifestNode};
 
 use super::vars::{self, VARS};
-use super::{Facts, Filler, RenderSession};
+use super::{Facts, RenderSession, RendererProgram};
 use crate::Scanned;
 use crate::error::{Error, Result};
 use crate::format::secret::{Key, is_sealed};
@@ -59,14 +59,17 @@ impl Source {
     }
 }
 
-/// Compiles templates without rendering them: in `filler`, or else in this process without resource limits. Blocks.
+/// Compiles templates without rendering them: in `renderer`, or else in this process without resource limits. Blocks.
 ///
 /// # Errors
 /// [`Error::Unusable`], which names every invalid template; the errors of `sources`; [`Error::Io`].
-pub fn check_syntax(sources: impl IntoIterator<Item = Result<Source>>, filler: Option<&Filler>) -> Result<()> {
+pub fn check_syntax(
+    sources: impl IntoIterator<Item = Result<Source>>,
+    renderer: Option<&RendererProgram>,
+) -> Result<()> {
     let facts = Facts::default();
-    let renderer = filler.map(Filler::with_lifeline).transpose()?;
-    let mut session = RenderSession::new(&facts, renderer.as_ref().map(|(filler, _lifeline)| filler));
+    let renderer = renderer.map(RendererProgram::with_lifeline).transpose()?;
+    let mut session = RenderSession::new(&facts, renderer.as_ref().map(|(renderer, _lifeline)| renderer));
     let mut invalid = Vec::new();
     for source in sources {
         let Source { path, bytes, is_secret } = source?;
