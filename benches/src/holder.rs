@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use leaseward::{BoxError, Cluster, Lease};
-use leaseward_http::model::{AcquireLease, OpenSession, Session, Wide};
+use leaseward_http::model::{AcquireLease, OpenSession, Session, StringU64};
 use reqwest::StatusCode;
 use tokio::time::Instant;
 
@@ -70,7 +70,7 @@ impl Holder for Library {
 pub(crate) struct Http {
     pub(crate) client: reqwest::Client,
     pub(crate) base: String,
-    session: Wide,
+    session: StringU64,
 }
 
 impl Http {
@@ -84,7 +84,7 @@ impl Http {
 impl Holder for Http {
     async fn connect(address: SocketAddr) -> Result<Self> {
         let client = reqwest::Client::builder().no_proxy().build()?;
-        let mut http = Self { client, base: format!("http://{address}/v1"), session: Wide::default() };
+        let mut http = Self { client, base: format!("http://{address}/v1"), session: StringU64::default() };
         http.session = http.open_session().await?.id;
         Ok(http)
     }

@@ -47,7 +47,7 @@ pub use policy::{BeginPause, KeyPolicy, LeasePolicy, Pause, Policy};
 pub use policy_file::PolicyFile;
 pub use problem::{Problem, ProblemBody, Reason};
 pub use sign_in::{ConsoleLink, ConsoleSignIn, CreateConsoleLink};
-pub use text::{BadDuration, Duration, Time, Wide};
+pub use text::{BadDuration, Duration, StringU64, Time};
 pub use tls::{
     CaRecord, CertificateRecord, CreateJoinToken, InitCa, JoinToken, JoinTokenList, OwnCa, RenewCertificates,
     RequireTls, RevokeCertificate, RotateCa, TlsStatus,

@@ -67,7 +67,7 @@ fn text(explained: &Explanation, wide: bool) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use leaseward_http::model::{Fact, Hint, Wide};
+    use leaseward_http::model::{Fact, Hint, StringU64};
 
     use super::*;
 
@@ -76,7 +76,7 @@ mod tests {
         let fact = |subject: &str, text: &str| Fact { subject: subject.into(), text: text.into() };
         let explained = Explanation {
             name: "server/report".into(),
-            revision: Wide(7),
+            revision: StringU64(7),
             sentence: "report is FAILED and will not be tried again until you act.".into(),
             because: vec!["it failed 6 times; last on m4: exit 1".into(), "it is so".into()],
             facts: vec![

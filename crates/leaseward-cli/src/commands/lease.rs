@@ -6,7 +6,7 @@ mod watch;
 
 use leaseward_http::model::{
     AcquireLease, Duration, KeepAlive, Lease, LeaseList, Renew, RenewOne, Renewed, RenewedOne, Revoke, StatusReport,
-    Wide,
+    StringU64,
 };
 use leaseward_state::Code;
 use reqwest::Method;
@@ -93,8 +93,9 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
             printer::object(&session.output, &lease, &columns())
         }
         LeaseCommand::Renew { target: name, token: Some(token) } => {
-            let lease: Lease =
-                api.call(Method::POST, "/v1/leases:keepalive", Some(&KeepAlive { name, token: Wide(token) })).await?;
+            let lease: Lease = api
+                .call(Method::POST, "/v1/leases:keepalive", Some(&KeepAlive { name, token: StringU64(token) }))
+                .await?;
             printer::object(&session.output, &lease, &columns())
         }
         LeaseCommand::Renew { target, token: None } => {
@@ -108,7 +109,7 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
                     && renewal.leases_revision.is_some_and(|changed| changed.0 > id)
             };
 
-            let request = Renew { sessions: vec![RenewOne { session: Wide(id), known: Wide(0) }] };
+            let request = Renew { sessions: vec![RenewOne { session: StringU64(id), known: StringU64(0) }] };
             let renewed: Renewed = api.call(Method::POST, "/v1/leases:renew", Some(&request)).await?;
             match renewed.sessions.first() {
                 Some(renewal) if has_lost_all(renewal) => Err(Diagnostic::new(

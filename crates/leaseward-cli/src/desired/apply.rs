@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use leaseward_http::desired::{Kind, Spec};
 use leaseward_http::model::{
-    ApplyPlan, ApplyProgress, ApplySpecs, Problem, ServerList, ServiceList, SpecChange, Wide, toml_file,
+    ApplyPlan, ApplyProgress, ApplySpecs, Problem, ServerList, ServiceList, SpecChange, StringU64, toml_file,
 };
 use leaseward_state::Code;
 use leaseward_state::text::{HIDDEN, counted};
@@ -42,7 +42,7 @@ pub(crate) async fn run(session: &Session, arguments: &ApplyArguments) -> Result
         let message = "--one-at-a-time must wait for each server, so it excludes --no-wait";
         return Err(Diagnostic::new(Code::BadValue, message).hint("omit one of them"));
     }
-    let revision = Wide(session.revision().await?);
+    let revision = StringU64(session.revision().await?);
     let (differences, workload) =
         compare(session, folder, if *prune { Purpose::Prune } else { Purpose::Apply }).await?;
     let (changes, extra): (Vec<_>, Vec<_>) = differences.iter().partition(|change| *prune || change.file.is_some());
@@ -85,7 +85,7 @@ struct Job<'a> {
     /// For the apply routes.
     apply_session: Session,
     /// From before the comparison.
-    revision: Wide,
+    revision: StringU64,
     force: bool,
     stable_for: Duration,
 }
@@ -173,7 +173,7 @@ fn extended_session(session: &Session, changes: usize) -> Session {
     Session { api: session.api.clone().dry_run(None).extend_timeout(extra), output: session.output.clone(), global }
 }
 
-fn request(changes: &[&Difference], revision: Wide, force: bool) -> ApplySpecs {
+fn request(changes: &[&Difference], revision: StringU64, force: bool) -> ApplySpecs {
     let max_ttl = changes.iter().find_map(|change| match &change.live.as_ref()?.spec {
         Spec::Policy(policy) => Some(policy.max_ttl),
         _ => None,

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward_http::key_text;
-use leaseward_http::model::{Base64, KvImportedKey, KvImportedLease, Wide, number};
+use leaseward_http::model::{Base64, KvImportedKey, KvImportedLease, StringU64, number};
 use leaseward_state::Code;
 use leaseward_state::kv::{RECORD_OVERHEAD_BYTES, REQUEST_BYTES_MAX};
 use serde::de::Error as _;
@@ -30,12 +30,12 @@ const KEY_BYTES_MAX: usize = REQUEST_BYTES_MAX + RECORD_OVERHEAD_BYTES as usize;
 /// The content of an etcd.
 #[derive(Default)]
 pub(super) struct Snapshot {
-    pub(super) revision: Wide,
+    pub(super) revision: StringU64,
     pub(super) keys: Vec<KvImportedKey>,
     /// Longest first, so that the short TTLs start last.
     pub(super) leases: Vec<KvImportedLease>,
     /// The last change and the lease of each key that the etcd still has.
-    live_keys: BTreeMap<Vec<u8>, (Wide, i64)>,
+    live_keys: BTreeMap<Vec<u8>, (StringU64, i64)>,
 }
 
 #[derive(Deserialize)]
@@ -49,7 +49,7 @@ struct Page {
 
 #[derive(Deserialize)]
 struct Header {
-    revision: Wide,
+    revision: StringU64,
 }
 
 #[derive(Deserialize)]
@@ -57,9 +57,9 @@ struct Key {
     key: Base64,
     #[serde(default)]
     value: Base64,
-    create_revision: Wide,
-    mod_revision: Wide,
-    version: Wide,
+    create_revision: StringU64,
+    mod_revision: StringU64,
+    version: StringU64,
     #[serde(default, deserialize_with = "signed")]
     lease: i64,
 }
@@ -165,7 +165,7 @@ impl Snapshot {
     fn add_keys(&mut self, keys: Vec<Key>) -> Result<usize, Diagnostic> {
         let mut bytes = 0;
         for Key { key, value, create_revision, mod_revision, version, lease } in keys {
-            let lease = Wide(lease.cast_unsigned());
+            let lease = StringU64(lease.cast_unsigned());
             let key = KvImportedKey { key, value, create_revision, mod_revision, version, lease };
             if size(&key) > KEY_BYTES_MAX {
                 let message =
@@ -187,7 +187,7 @@ impl Snapshot {
             let lease: Lease = etcd.call("lease/timetolive", &json!({ "ID": id.to_string() })).await?;
             // The import deletes the keys of a lease that is left out.
             if lease.granted > 0 {
-                self.leases.push(KvImportedLease { id: Wide(id.cast_unsigned()), ttl_seconds: lease.granted });
+                self.leases.push(KvImportedLease { id: StringU64(id.cast_unsigned()), ttl_seconds: lease.granted });
             }
         }
         self.leases.sort_by_key(|lease| Reverse(lease.ttl_seconds));
@@ -196,7 +196,7 @@ impl Snapshot {
 }
 
 /// Returns the etcd's revision, by a linearizable read.
-async fn revision(etcd: &mut Gateway) -> Result<Wide, Diagnostic> {
+async fn revision(etcd: &mut Gateway) -> Result<StringU64, Diagnostic> {
     etcd.sign_in().await?;
     let page: Page = etcd.call("kv/range", &json!({ "key": Base64(vec![0]), "count_only": true })).await?;
     Ok(page.header.revision)

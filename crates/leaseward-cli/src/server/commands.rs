@@ -13,7 +13,7 @@ use leaseward::ServerName;
 use leaseward_http::desired::{Spec, assume_hidden_values, mask_secrets};
 use leaseward_http::model::{
     ApplyPlan, ApplySpecs, BeginPause, History, Server, ServerFile, ServerList, ServerOutput, ServerPhase, SetPolicy,
-    SpecChange, Wanted, Wide, toml_file,
+    SpecChange, StringU64, Wanted, toml_file,
 };
 use leaseward_state::Code;
 use leaseward_state::config::spec::{Layout, SetSpec};
@@ -359,7 +359,7 @@ async fn warn_about_unit(session: &Session, name: &str, spec: &ServerFile, exist
     let (path, version) = (format!("servers/{name}.toml"), existing.map_or(0, |server| server.version));
     let change = SpecChange { path, version, toml: spec.to_toml().ok(), remove: false };
     let request =
-        ApplySpecs { revision: Wide(u64::MAX), max_ttl: None, force, widen_members: false, changes: vec![change] };
+        ApplySpecs { revision: StringU64(u64::MAX), max_ttl: None, force, widen_members: false, changes: vec![change] };
     let plan: Result<ApplyPlan, _> = session.api.call(Method::POST, "/v1/apply/plan", Some(&request)).await;
     plan.iter().flat_map(|plan| &plan.warnings).for_each(|warning| note!("warning: {warning}"));
 }

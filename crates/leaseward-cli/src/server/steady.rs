@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_http::model::{
-    Server, ServerList, ServerOutput, ServerPhase, Service, ServiceList, ServicePhase, Wanted, Wide,
+    Server, ServerList, ServerOutput, ServerPhase, Service, ServiceList, ServicePhase, StringU64, Wanted,
 };
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep};
@@ -37,7 +37,7 @@ impl Workload {
 }
 
 /// The token and the restart count of each process that an object consists of.
-type Run = Vec<(Option<Wide>, u32)>;
+type Run = Vec<(Option<StringU64>, u32)>;
 
 /// The servers and services at one moment.
 struct Snapshot {

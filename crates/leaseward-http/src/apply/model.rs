@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::model::{Duration, Predicted, Problem, Wide};
+use crate::model::{Duration, Predicted, Problem, StringU64};
 
 /// The differences between a spec folder and the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ApplySpecs {
     /// A revision from before the client read the objects. An object that was created later is a conflict.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The `max_ttl` that the client read, which the policy's version does not cover.
     #[serde(default)]
     pub max_ttl: Option<Duration>,

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use self::rollout::{PinView, RolloutView};
 use super::spec::SetPolicy;
-use crate::model::{Duration, Time, Wide};
+use crate::model::{Duration, StringU64, Time};
 
 /// A config set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -44,9 +44,9 @@ pub struct ConfigSet {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taken_back: Vec<RolledBackVersion>,
     /// The revision at which the object was created.
-    pub created: Wide,
+    pub created: StringU64,
     /// The revision at which the object was last modified.
-    pub modified: Wide,
+    pub modified: StringU64,
 }
 
 /// A version that was rolled back during its rollout. The next version restores the previous content.
@@ -63,7 +63,7 @@ pub struct RolledBackVersion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigSetList {
     /// The revision to watch from.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The sets.
     pub items: Vec<ConfigSet>,
     /// The `page` value for the next page, if there is one.
@@ -92,14 +92,14 @@ pub struct ConfigVersion {
     /// Publication time.
     pub at: Time,
     /// The revision at which the version was committed.
-    pub revision: Wide,
+    pub revision: StringU64,
 }
 
 /// Versions of a set, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigVersionList {
     /// The revision that the list reflects.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The versions.
     pub items: Vec<ConfigVersion>,
     /// The `page` value for the next page, if there is one.
@@ -307,7 +307,7 @@ pub struct ProgramSync {
     /// The program's self-reported name.
     pub name: String,
     /// The program's session. The program is listed only while the session is open.
-    pub session: Wide,
+    pub session: StringU64,
     /// The file, by its path in the set.
     pub file: String,
     /// The version in use, or 0 if none.
@@ -328,7 +328,7 @@ pub struct ProgramSync {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberSyncList {
     /// The revision to watch from.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The set's newest version.
     pub version: u64,
     /// The rollout in progress, if any.

@@ -5,7 +5,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
 
-use crate::model::{Wide, number};
+use crate::model::{StringU64, number};
 
 /// Bytes in standard base64, with padding.
 #[derive(Debug, Clone, Default, PartialEq, Eq, ToSchema)]
@@ -29,9 +29,9 @@ impl<'de> Deserialize<'de> for Base64 {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KvStatus {
     /// The store's revision.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// History before this revision is gone.
-    pub compact_revision: Wide,
+    pub compact_revision: StringU64,
     /// The number of keys.
     pub keys: u64,
     /// The number of etcd leases.
@@ -63,9 +63,9 @@ pub struct KvKey {
     /// The length of the value, in bytes.
     pub size: u64,
     /// The revision that created the key.
-    pub create_revision: Wide,
+    pub create_revision: StringU64,
     /// The revision that last wrote it. Its ETag has this number.
-    pub mod_revision: Wide,
+    pub mod_revision: StringU64,
     /// The number of writes since it was created.
     pub version: u64,
     /// The ID of its etcd lease, in hexadecimal as etcdctl prints it.
@@ -76,7 +76,7 @@ pub struct KvKey {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KvKeyList {
     /// The store's revision that all pages show.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The keys, without their values.
     pub items: Vec<KvKey>,
     /// The `page` parameter of the next page, if there is one.
@@ -99,7 +99,7 @@ pub struct KvPut {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KvWritten {
     /// The store's revision after the write.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// False if a delete found no key.
     pub changed: bool,
 }
@@ -117,7 +117,7 @@ pub struct KvQuota {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KvImport {
     /// Names it in further requests.
-    pub id: Wide,
+    pub id: StringU64,
 }
 
 /// A part of an import. Send all keys before any lease, because a lease's TTL starts when it arrives.
@@ -141,14 +141,14 @@ pub struct KvImportedKey {
     /// The value.
     pub value: Base64,
     /// The revision that created the key.
-    pub create_revision: Wide,
+    pub create_revision: StringU64,
     /// The revision that last wrote it.
-    pub mod_revision: Wide,
+    pub mod_revision: StringU64,
     /// The number of writes since it was created.
-    pub version: Wide,
+    pub version: StringU64,
     /// The ID of its lease, or 0.
     #[serde(default)]
-    pub lease: Wide,
+    pub lease: StringU64,
 }
 
 /// A lease as the source has it.
@@ -156,7 +156,7 @@ pub struct KvImportedKey {
 #[serde(deny_unknown_fields)]
 pub struct KvImportedLease {
     /// Its ID. A negative one is sent in two's complement.
-    pub id: Wide,
+    pub id: StringU64,
     /// The TTL that it was granted with.
     pub ttl_seconds: i64,
 }
@@ -166,5 +166,5 @@ pub struct KvImportedLease {
 #[serde(deny_unknown_fields)]
 pub struct KvFinish {
     /// The revision at which the source was read.
-    pub revision: Wide,
+    pub revision: StringU64,
 }

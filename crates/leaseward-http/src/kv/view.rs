@@ -4,10 +4,10 @@ use leaseward_state::State;
 use leaseward_state::kv::KeyValue;
 
 use super::model::{Base64, KvKey, KvStatus};
-use crate::model::Wide;
+use crate::model::StringU64;
 
-pub(super) fn wide(revision: i64) -> Wide {
-    Wide(revision.try_into().unwrap_or_default())
+pub(super) fn wide(revision: i64) -> StringU64 {
+    StringU64(revision.try_into().unwrap_or_default())
 }
 
 /// Returns a key as text, with `\xNN` for each byte that is not UTF-8. Control characters stay as they are.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Time, Wide};
+use super::{Duration, StringU64, Time};
 
 /// An access token. The cluster does not store its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -40,7 +40,7 @@ pub struct TokenDetails {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenList {
     /// The revision that the list reflects.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// Whether access control is enabled, which is the case while any token exists.
     pub on: bool,
     /// The tokens.

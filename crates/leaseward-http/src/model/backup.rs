@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::text::{Duration, Time, Wide};
+use super::text::{Duration, StringU64, Time};
 
 /// The scheduled backups of all nodes that respond.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BackupSurvey {
     /// The revision of the responding node.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The backups, newest first.
     pub items: Vec<ScheduledBackup>,
     /// The schedule of each node.
@@ -30,7 +30,7 @@ pub struct ScheduledBackup {
     /// The cluster's generation at that time.
     pub generation: u16,
     /// The last revision in it.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// Its size.
     pub bytes: u64,
     /// Whether it includes the encrypted CA.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Time, Wide};
+use super::{Duration, StringU64, Time};
 
 /// The overall health of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -33,7 +33,7 @@ pub struct ClusterStatus {
     /// The Raft term of the responding node.
     pub term: u64,
     /// The revision that the counts reflect.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// Voters, sorted by ID.
     pub voters: Vec<Node>,
     /// Non-voting nodes (standbys and learners), sorted by ID.
@@ -148,7 +148,7 @@ pub struct Node {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeList {
     /// The revision of the responding node.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The nodes.
     pub items: Vec<Node>,
     /// The `page` value for the next page, if there is one.

@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Time, Wide};
+use super::{StringU64, Time};
 
 /// An event in the cluster's history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct EventRecord {
     /// The revision of the log entry that produced the event.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The event's index within that entry, starting at 0.
     pub part: u32,
     /// Time of the event, by the proposer's clock.
@@ -29,9 +29,9 @@ pub struct EventRecord {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct EventList {
     /// The last revision that was searched. Pass it as `after` in the next request.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The newest revision whose events were partly or fully discarded.
-    pub compacted: Wide,
+    pub compacted: StringU64,
     /// The events.
     pub items: Vec<EventRecord>,
 }
@@ -40,14 +40,14 @@ pub struct EventList {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Snapshot {
     /// A client that lists objects at this revision or later misses no change.
-    pub revision: Wide,
+    pub revision: StringU64,
 }
 
 /// The data of `event: compacted`: events after the client's position were discarded, and a snapshot follows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Compacted {
     /// The client's position.
-    pub after: Wide,
+    pub after: StringU64,
     /// The newest revision whose events were partly or fully discarded.
-    pub compacted: Wide,
+    pub compacted: StringU64,
 }

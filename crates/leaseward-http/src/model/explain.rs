@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{EventRecord, Wide};
+use super::{EventRecord, StringU64};
 
 /// An object's status, its causes and suggested actions. Based only on the state, its events and the nodes' responses.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -12,7 +12,7 @@ pub struct Explanation {
     #[schema(example = "server/pay-1")]
     pub name: String,
     /// The revision that the response reflects.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The status, in one sentence.
     pub sentence: String,
     /// The causes of that status.

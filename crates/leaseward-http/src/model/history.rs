@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Time, Wide};
+use super::{Duration, StringU64, Time};
 
 /// A server's incidents, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -11,7 +11,7 @@ pub struct History {
     /// The server.
     pub server: String,
     /// The revision that the response reflects.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The incidents that are still in the event history.
     pub items: Vec<Incident>,
 }
@@ -20,7 +20,7 @@ pub struct History {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Incident {
     /// The revision at which the incident began.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The cause, as named in events, such as `machine_lost`.
     pub cause: String,
     /// The server's machine before the incident.
@@ -77,7 +77,7 @@ pub enum IncidentOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TimelineList {
     /// The revision that the list reflects.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The incidents.
     pub items: Vec<Timeline>,
     /// The `page` value for the next page, if there is one.
@@ -103,7 +103,7 @@ pub struct Phase {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Prediction {
     /// The revision that the prediction is based on.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The simulated command or failure.
     pub event: String,
     /// A one-sentence summary.

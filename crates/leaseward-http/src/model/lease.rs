@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Time, Wide};
+use super::{Duration, StringU64, Time};
 
 /// A lease that is held, is delayed or has waiters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -18,9 +18,9 @@ pub struct Lease {
     /// The holder's name.
     pub holder: Option<String>,
     /// The holder's session. The lease ends with it.
-    pub session: Option<Wide>,
+    pub session: Option<StringU64>,
     /// The fencing token of the holder, or of the last grant if the lease is delayed.
-    pub token: Wide,
+    pub token: StringU64,
     /// The time to live of the session.
     pub ttl: Option<Duration>,
     /// Time until the leader expires the session. Null if the leader is unreachable, and in some responses to an
@@ -36,9 +36,9 @@ pub struct Lease {
     #[serde(default)]
     pub version: u64,
     /// The revision at which the object was created.
-    pub created: Wide,
+    pub created: StringU64,
     /// The revision at which the object was last modified.
-    pub modified: Wide,
+    pub modified: StringU64,
 }
 
 /// The state of a lease.
@@ -57,18 +57,18 @@ pub struct Waiter {
     /// The waiter's holder name.
     pub holder: String,
     /// The session that would hold the lease.
-    pub session: Wide,
+    pub session: StringU64,
     /// Queue priority. Higher values go first.
     pub priority: i32,
     /// The revision at which the waiter was queued.
-    pub since: Wide,
+    pub since: StringU64,
 }
 
 /// A page of leases, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaseList {
     /// The revision to watch from.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The leases.
     pub items: Vec<Lease>,
     /// The `page` value for the next page, if there is one.
@@ -81,7 +81,7 @@ pub struct LeaseList {
 pub struct AcquireLease {
     /// The session that holds the lease. Default: a new session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub session: Option<Wide>,
+    pub session: Option<StringU64>,
     /// The holder's name. Different holders exclude each other even within one session.
     pub holder: String,
     /// Time to live of the new session. Default: 3s.
@@ -109,14 +109,14 @@ pub struct Revoke {
     pub name: String,
     /// Revoke the lease only if it is held under this fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub token: Option<Wide>,
+    pub token: Option<StringU64>,
 }
 
 /// An open session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Session {
     /// The session's ID.
-    pub id: Wide,
+    pub id: StringU64,
     /// The owner's name.
     pub name: String,
     /// The type of owner.
@@ -134,7 +134,7 @@ pub struct Session {
     #[serde(default)]
     pub version: u64,
     /// The revision at which the session's leases last changed. Pass it as `known` in a renewal.
-    pub leases_revision: Wide,
+    pub leases_revision: StringU64,
 }
 
 /// The type of a session's owner.
@@ -153,14 +153,14 @@ pub struct HeldLease {
     /// The lease.
     pub name: String,
     /// The fencing token.
-    pub token: Wide,
+    pub token: StringU64,
 }
 
 /// A page of sessions, sorted by ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SessionList {
     /// The revision to watch from.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The sessions.
     pub items: Vec<Session>,
     /// The `page` value for the next page, if there is one.
@@ -185,7 +185,7 @@ pub struct KeepAlive {
     /// The lease.
     pub name: String,
     /// The holder's fencing token.
-    pub token: Wide,
+    pub token: StringU64,
 }
 
 /// A request to renew sessions.
@@ -201,10 +201,10 @@ pub struct Renew {
 #[serde(deny_unknown_fields)]
 pub struct RenewOne {
     /// The session.
-    pub session: Wide,
+    pub session: StringU64,
     /// The last `leases_revision` that the client has seen. The response lists the leases only if they changed since.
     #[serde(default)]
-    pub known: Wide,
+    pub known: StringU64,
 }
 
 /// The results of renewals, in request order.
@@ -218,11 +218,11 @@ pub struct Renewed {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RenewedOne {
     /// The session.
-    pub session: Wide,
+    pub session: StringU64,
     /// Whether the session was renewed for a full time to live. If false, it has ended or is about to.
     pub alive: bool,
     /// The session's leases, if they changed since `known`.
     pub leases: Option<Vec<HeldLease>>,
     /// The revision at which the leases last changed, if they changed since `known`.
-    pub leases_revision: Option<Wide>,
+    pub leases_revision: Option<StringU64>,
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Fence, Time, Wide};
+use super::{Duration, Fence, StringU64, Time};
 
 /// A machine known to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -16,7 +16,7 @@ pub struct Machine {
     /// Whether the agent's session is open.
     pub connected: bool,
     /// The agent's session, if open.
-    pub session: Option<Wide>,
+    pub session: Option<StringU64>,
     /// Time at which the session opened or ended.
     pub since: Time,
     /// The reason, if the machine is cordoned.
@@ -48,16 +48,16 @@ pub struct Machine {
     #[serde(default)]
     pub version: u64,
     /// The revision at which the object was created.
-    pub created: Wide,
+    pub created: StringU64,
     /// The revision at which the object was last modified.
-    pub modified: Wide,
+    pub modified: StringU64,
 }
 
 /// A page of machines, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MachineList {
     /// The revision to watch from.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The machines.
     pub items: Vec<Machine>,
     /// The `page` value for the next page, if there is one.

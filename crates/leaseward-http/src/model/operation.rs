@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Time, Wide};
+use super::{Duration, StringU64, Time};
 
 /// The state of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -36,7 +36,7 @@ impl OperationPhase {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Operation {
     /// The operation's ID: the revision at which it was requested.
-    pub id: Wide,
+    pub id: StringU64,
     /// The action: `start`, `stop`, `restart`, `move` or `drain`.
     pub verb: String,
     /// The server or machine that the operation acts on.
@@ -74,7 +74,7 @@ pub struct OperationWait {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationStep {
     /// The event's revision.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// Time of the event.
     pub at: Time,
     /// A human-readable description.
@@ -85,7 +85,7 @@ pub struct OperationStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationList {
     /// The revision to watch from.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The operations that are still in the event history.
     pub items: Vec<Operation>,
     /// The `page` value for the next page, if there is one.

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Wide};
+use super::{Duration, StringU64};
 
 /// An error, as an RFC 9457 problem document. `code` is stable; `detail` is human-readable and may change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -39,7 +39,7 @@ pub struct Problem {
     pub current_version: Option<u64>,
     /// The lease's current fencing token, if the request conflicts with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub current_token: Option<Wide>,
+    pub current_token: Option<StringU64>,
     /// The lease's current holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,

@@ -131,16 +131,16 @@ impl<'de> Deserialize<'de> for Time {
 /// A 64-bit integer as a JSON string, used for fencing tokens, revisions and session IDs. Requests may also use a JSON
 /// number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, ToSchema)]
-#[schema(value_type = String, example = "4711", pattern = "^[0-9]+$")]
-pub struct Wide(pub u64);
+#[schema(as = Wide, value_type = String, example = "4711", pattern = "^[0-9]+$")]
+pub struct StringU64(pub u64);
 
-impl fmt::Display for Wide {
+impl fmt::Display for StringU64 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl FromStr for Wide {
+impl FromStr for StringU64 {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -148,32 +148,32 @@ impl FromStr for Wide {
     }
 }
 
-impl Serialize for Wide {
+impl Serialize for StringU64 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&self.0)
     }
 }
 
-impl<'de> Deserialize<'de> for Wide {
+impl<'de> Deserialize<'de> for StringU64 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Read;
 
         impl Visitor<'_> for Read {
-            type Value = Wide;
+            type Value = StringU64;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a 64-bit number in a string")
             }
 
-            fn visit_u64<E: Error>(self, number: u64) -> Result<Wide, E> {
-                Ok(Wide(number))
+            fn visit_u64<E: Error>(self, number: u64) -> Result<StringU64, E> {
+                Ok(StringU64(number))
             }
 
-            fn visit_i64<E: Error>(self, number: i64) -> Result<Wide, E> {
-                u64::try_from(number).map(Wide).map_err(E::custom)
+            fn visit_i64<E: Error>(self, number: i64) -> Result<StringU64, E> {
+                u64::try_from(number).map(StringU64).map_err(E::custom)
             }
 
-            fn visit_str<E: Error>(self, text: &str) -> Result<Wide, E> {
+            fn visit_str<E: Error>(self, text: &str) -> Result<StringU64, E> {
                 text.parse().map_err(|_| E::custom(format!("`{text}` is not a 64-bit number")))
             }
         }
@@ -184,14 +184,14 @@ impl<'de> Deserialize<'de> for Wide {
 
 macro_rules! wide {
     ($($type:ident),*) => {
-        $(impl From<leaseward_state::$type> for Wide {
+        $(impl From<leaseward_state::$type> for StringU64 {
             fn from(number: leaseward_state::$type) -> Self {
                 Self(number.0)
             }
         }
 
-        impl From<Wide> for leaseward_state::$type {
-            fn from(number: Wide) -> Self {
+        impl From<StringU64> for leaseward_state::$type {
+            fn from(number: StringU64) -> Self {
                 Self(number.0)
             }
         })*
@@ -227,9 +227,9 @@ mod tests {
         let time = Time::from_unix_millis(1_795_269_723_121);
         assert_eq!(serde_json::to_string(&time).unwrap(), "\"2026-11-21T14:02:03.121Z\"");
         assert_eq!(serde_json::from_str::<Time>("\"2026-11-21T14:02:03.121Z\"").unwrap(), time);
-        assert_eq!(serde_json::to_string(&Wide(u64::MAX)).unwrap(), "\"18446744073709551615\"");
-        assert_eq!(serde_json::from_str::<Wide>("\"18446744073709551615\"").unwrap(), Wide(u64::MAX));
-        assert_eq!(serde_json::from_str::<Wide>("7").unwrap(), Wide(7));
-        assert!(serde_json::from_str::<Wide>("\"-7\"").is_err());
+        assert_eq!(serde_json::to_string(&StringU64(u64::MAX)).unwrap(), "\"18446744073709551615\"");
+        assert_eq!(serde_json::from_str::<StringU64>("\"18446744073709551615\"").unwrap(), StringU64(u64::MAX));
+        assert_eq!(serde_json::from_str::<StringU64>("7").unwrap(), StringU64(7));
+        assert!(serde_json::from_str::<StringU64>("\"-7\"").is_err());
     }
 }

@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Time, Wide};
+use super::{Duration, StringU64, Time};
 
 /// The cluster's TLS policy and certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TlsStatus {
     /// The revision that the response reflects.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// `off`, `accept`, `prefer` or `require`.
     pub mode: String,
     /// Whether secrets are hidden from roles below `operator`. It can be false only until an upgrade is finished.
@@ -158,7 +158,7 @@ pub struct JoinToken {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JoinTokenList {
     /// The revision that the list reflects.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The tokens.
     pub items: Vec<JoinToken>,
     /// The `page` value for the next page, if there is one.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Wanted, Wide};
+use super::{Duration, StringU64, Wanted};
 use crate::server::spec::ServerFile;
 
 /// Operations that are applied atomically, if every condition holds.
@@ -30,7 +30,7 @@ pub enum Condition {
         /// The lease.
         lease: String,
         /// The fencing token.
-        token: Wide,
+        token: StringU64,
     },
     /// The lease has no holder, no lock delay and no waiters.
     LeaseFree {
@@ -84,7 +84,7 @@ pub enum Change {
         /// The lease.
         lease: String,
         /// The session that holds the lease.
-        session: Wide,
+        session: StringU64,
         /// The holder's name.
         holder: String,
         /// How long the lease cannot be acquired after it expires.
@@ -99,7 +99,7 @@ pub enum Change {
         /// The lease.
         lease: String,
         /// The holder's fencing token.
-        token: Wide,
+        token: StringU64,
     },
     /// Publishes a version of a set whose blobs are already uploaded.
     Publish {
@@ -123,7 +123,7 @@ pub enum Change {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TransactionResult {
     /// The revision at which the transaction was committed.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// One outcome for each operation.
     pub outcomes: Vec<Outcome>,
 }
@@ -136,5 +136,5 @@ pub struct Outcome {
     pub version: Option<u64>,
     /// The fencing token of the acquired lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub token: Option<Wide>,
+    pub token: Option<StringU64>,
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::spec::ReceiverFile;
-use crate::model::{Time, Wide};
+use crate::model::{StringU64, Time};
 
 /// A receiver of notifications.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -37,7 +37,7 @@ pub struct Receiver {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReceiverList {
     /// The revision that the list reflects.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The receivers, by name.
     pub items: Vec<Receiver>,
     /// The `page` parameter for the next page.

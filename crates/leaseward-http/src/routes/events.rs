@@ -36,7 +36,7 @@ use crate::limits::{
     PAGE_DEFAULT, PAGE_MAX, REVISION_INTERVAL_MIN, STREAM_BEHIND_MAX, STREAM_CHECK_INTERVAL, STREAM_COMMENT,
     STREAM_EVENTS_AT_ONCE,
 };
-use crate::model::{Compacted, Duration, EventList, Snapshot, Time, Wide};
+use crate::model::{Compacted, Duration, EventList, Snapshot, StringU64, Time};
 use crate::response::{At, Fault};
 use crate::view::describe::describe_without_output;
 use crate::{problem, suggest};
@@ -63,10 +63,10 @@ pub(crate) struct EventParams {
     /// Return only events after this revision. By default a stream starts at the current revision, and a list has the
     /// newest events.
     #[serde(default)]
-    after: Option<Wide>,
+    after: Option<StringU64>,
     /// Return the newest events before this revision, to page backwards. Lists only.
     #[serde(default)]
-    before: Option<Wide>,
+    before: Option<StringU64>,
     /// Return only events at or after this time, by the proposer's clock. Lists only.
     #[serde(default)]
     since: Option<Time>,

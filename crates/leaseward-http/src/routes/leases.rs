@@ -26,7 +26,7 @@ use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, check_applied, name, not_found, wait};
 use crate::limits::TTL_MS_DEFAULT;
 use crate::model::{
-    AcquireLease, Lease, LeaseList, Revoke, Wide, {self},
+    AcquireLease, Lease, LeaseList, Revoke, StringU64, {self},
 };
 use crate::page::Page;
 use crate::response::{At, Fault, tagged};
@@ -76,7 +76,7 @@ struct PollParams {
     /// Wait for a change after this revision: the `Leaseward-Revision` of the previous response. Default: the current
     /// revision.
     #[serde(default)]
-    after: Option<Wide>,
+    after: Option<StringU64>,
 }
 
 /// Returns a lease that is held, is delayed or has waiters.
@@ -402,7 +402,7 @@ impl Drop for Claim {
 #[into_params(parameter_in = Query)]
 struct ReleaseParams {
     /// The holder's fencing token.
-    token: Wide,
+    token: StringU64,
 }
 
 /// Releases a lease.

@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, not_found};
-use crate::model::{Operation, OperationList, Wide};
+use crate::model::{Operation, OperationList, StringU64};
 use crate::page::{Page, number_key};
 use crate::response::{At, Fault};
 use crate::view::operation;
@@ -72,7 +72,7 @@ async fn get(
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Json<Operation>>, Fault> {
     let state = api.read(&fresh).await?;
-    let found = id.parse::<Wide>().ok().and_then(|id| operation::all(&state, [id.into()]).pop());
+    let found = id.parse::<StringU64>().ok().and_then(|id| operation::all(&state, [id.into()]).pop());
     let found = found.ok_or_else(|| not_found("operation", &id))?;
     Ok(At(state.revision(), Json(found)))
 }

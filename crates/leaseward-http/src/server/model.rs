@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::spec::ServerFile;
-use crate::model::{Duration, Pause, Time, Wide};
+use crate::model::{Duration, Pause, StringU64, Time};
 
 /// The desired state of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -96,7 +96,7 @@ pub struct Server {
     /// The machine that holds the server's lease, or held it before being lost.
     pub machine: Option<String>,
     /// The fencing token on that machine.
-    pub token: Option<Wide>,
+    pub token: Option<StringU64>,
     /// The target machine, during a move.
     pub moving_to: Option<String>,
     /// Human-readable details of the phase.
@@ -134,9 +134,9 @@ pub struct Server {
     /// The server's spec.
     pub spec: ServerFile,
     /// The revision at which the object was created.
-    pub created: Wide,
+    pub created: StringU64,
     /// The revision at which the object was last modified.
-    pub modified: Wide,
+    pub modified: StringU64,
 }
 
 /// A failover target: a machine that prepares to take over a server whose own machine is unreachable.
@@ -170,7 +170,7 @@ pub struct ServerFailure {
     /// The machine where the server failed.
     pub machine: String,
     /// The fencing token of the failed instance.
-    pub token: Wide,
+    pub token: StringU64,
     /// The restart count under that token, starting at 0.
     pub attempt: u32,
     /// The cause.
@@ -184,7 +184,7 @@ pub struct ServerFailure {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServerList {
     /// The revision to watch from.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The servers.
     pub items: Vec<Server>,
     /// On the first page, all per-machine servers. Their instances are in `items`. Omitted if there are none.
@@ -204,7 +204,7 @@ pub struct ServerHealth {
     /// The server's machine.
     pub machine: Option<String>,
     /// The server's fencing token.
-    pub token: Option<Wide>,
+    pub token: Option<StringU64>,
 }
 
 /// A server's logs from one machine.
@@ -235,7 +235,7 @@ pub struct ExecResult {
     /// The machine where it ran.
     pub machine: String,
     /// The server's fencing token there.
-    pub token: Wide,
+    pub token: StringU64,
     /// The exit code, or 128 plus the number of the signal that ended the command. Null if it timed out.
     pub exit_code: Option<i32>,
     /// The last 256 KiB of standard output, in Base64.

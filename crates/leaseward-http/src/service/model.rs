@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::spec::ServiceFile;
-use crate::model::{Time, Wide};
+use crate::model::{StringU64, Time};
 
 /// The state of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -40,7 +40,7 @@ pub struct Service {
     /// The host's machine.
     pub machine: Option<String>,
     /// The service's fencing token.
-    pub token: Option<Wide>,
+    pub token: Option<StringU64>,
     /// Time of the grant.
     pub since: Option<Time>,
     /// Whether the service is deleted once it is inactive.
@@ -99,7 +99,7 @@ pub struct ServiceFailure {
     /// The server.
     pub server: String,
     /// The fencing token of the failed activation.
-    pub token: Option<Wide>,
+    pub token: Option<StringU64>,
     /// The number of recent failures on this server.
     pub count: u32,
     /// Whether the server is avoided until the service is moved there or its spec changes.
@@ -112,7 +112,7 @@ pub struct ServiceFailure {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServiceList {
     /// The revision to watch from.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The services.
     pub items: Vec<Service>,
     /// The `page` value for the next page, if there is one.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::spec::TimerFile;
-use crate::model::{Duration, Time, Wide};
+use crate::model::{Duration, StringU64, Time};
 
 /// A timer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -50,7 +50,7 @@ pub struct TimerAttempt {
     /// The machine or program that ran it.
     pub worker: Option<String>,
     /// Its fencing token.
-    pub token: Option<Wide>,
+    pub token: Option<StringU64>,
     /// When the leader assigned it.
     pub started: Option<Time>,
     /// How long it ran.
@@ -73,7 +73,7 @@ pub struct TimerAttempt {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TimerList {
     /// The revision to watch from.
-    pub revision: Wide,
+    pub revision: StringU64,
     /// The timers.
     pub items: Vec<Timer>,
     /// The `page` value for the next page, if there is one.

@@ -10,7 +10,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Freshness, Params, name};
-use crate::model::{Timeline, TimelineList, Wide};
+use crate::model::{StringU64, Timeline, TimelineList};
 use crate::page::Page;
 use crate::response::{At, Fault};
 use crate::server::history;
@@ -28,7 +28,7 @@ struct IncidentParams {
     server: Option<String>,
     /// Return only the incidents that began at this revision.
     #[serde(default)]
-    revision: Option<Wide>,
+    revision: Option<StringU64>,
     /// Items per page. Default: 200. Maximum: 1000.
     #[serde(default)]
     limit: Option<u32>,
