@@ -2,8 +2,6 @@
 //!
 //! Invariant: a command either takes full effect, or is refused and changes nothing.
 
-pub mod feature;
-
 use std::collections::BTreeSet;
 
 use crate::access::Permission;

@@ -1,6 +1,0 @@
-//! The released paths of feature levels.
-
-pub use crate::feature::{
-    DELTAS_BETWEEN_VOTERS, DELTAS_IN_PARTS, DELTAS_LEAVE_OUT, FEATURE_LEVEL, NODES_SAY_FULL, REPORTS_NAME_TERMS,
-    SAFE_AT_CREATION, STATE_DIGESTS,
-};
