@@ -75,7 +75,7 @@ pub mod problems {
     pub use crate::problems::kinds::{KINDS, Kind};
     pub use crate::problems::objects::{OVERDUE_MS, overdue_ms, restore_wait};
     pub use crate::problems::servers::{
-        fit_counts, halt, is_reported_failed, is_stuck, is_unreachable, link_outage, status_text,
+        fit_counts, halt, is_reported_failed, is_unreachable, link_outage, status_text,
     };
     pub use crate::problems::services::{ServiceStage, force_command, replica_failure, service_status};
     pub use crate::problems::text::duration_text;

@@ -5,7 +5,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use leaseward_state::server::{HookStep, Placement, ServerStatus, Wanted, held_on, mount_pin};
+use leaseward_state::server::{Placement, ServerStatus, Wanted, held_on, mount_pin};
 use leaseward_state::{ServerName, State};
 
 use crate::limits::OBSTACLE_CHARS_MAX;
@@ -66,7 +66,7 @@ impl<'a> Obstacles<'a> {
             }
             Placement::Assigned(assignment) => {
                 if let ServerStatus::Stuck { step, .. } = &assignment.status
-                    && step != HookStep::PreStop.name()
+                    && assignment.status.is_stuck()
                 {
                     return Some(format!("its cleanup on {} is stuck at {step}", assignment.machine));
                 }

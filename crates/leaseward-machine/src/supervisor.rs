@@ -34,7 +34,7 @@ use leaseward_os::{TaskSet, spawn};
 use leaseward_state::Failure;
 use leaseward_state::extension::Extension;
 use leaseward_state::name::{MachineName, ServerName};
-use leaseward_state::server::{Certificate, Connection, Exit, HookStep, ServerSpec};
+use leaseward_state::server::{Certificate, Connection, Exit, HookStep, IdleCause, ServerSpec, StuckStep};
 use leaseward_state::token::FencingToken;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -164,6 +164,11 @@ pub enum SupervisorEventKind {
         /// Why the check failed.
         why: Failure,
     },
+    /// An operator or a package manager has taken the server out of service. Its run goes on.
+    Idle {
+        /// Why it serves nothing.
+        cause: IdleCause,
+    },
     /// A start step failed while no caller was waiting: in a restart in place, or in `post_start`.
     HookFailed {
         /// The step that failed.
@@ -189,8 +194,8 @@ pub enum SupervisorEventKind {
     /// The server cannot be ended, and only a reset of the machine is sure to help. Emitted when that begins, and again
     /// when the cause changes. Any later event of the instance means that it is over.
     NeedsReset {
-        /// `ServerStatus::KILL_STEP` or `ServerStatus::DEAD_STORAGE_STEP`.
-        step: &'static str,
+        /// [`StuckStep::Kill`] or [`StuckStep::DeadStorage`].
+        step: StuckStep,
         /// The process that cannot be killed, or the users of the file system that cannot be released.
         why: Failure,
     },

@@ -157,7 +157,7 @@ fn parts_of_commands() {
         ServerReport::NotStarted { .. }, ServerReport::Absent, ServerReport::Clients(_));
     check_enum!("server_status", samples::server_statuses(), ServerStatus:
         ServerStatus::Ordered, ServerStatus::Starting { .. }, ServerStatus::Running { .. },
-        ServerStatus::Unhealthy { .. }, ServerStatus::Restarting { .. }, ServerStatus::Stopping,
+        ServerStatus::Unhealthy { .. } | ServerStatus::Idle { .. }, ServerStatus::Restarting { .. }, ServerStatus::Stopping,
         ServerStatus::Preparing { .. }, ServerStatus::Stuck { .. });
     check_enum!("fence_proof", samples::fence_proofs(), FenceProof:
         FenceProof::Certificate(_), FenceProof::Rebooted, FenceProof::Swept, FenceProof::Grace(_),

@@ -11,5 +11,6 @@ mod bad_version;
 mod failure;
 mod kv_error;
 mod reply;
+mod status;
 mod stored_arguments;
 pub(crate) mod withheld;

@@ -3,6 +3,6 @@
 //! Invariant: the list is closed. A new setting goes in its spec's extension (`extension.rs`).
 
 mod config_hook;
-pub(crate) mod markers;
+mod markers;
 mod server_hook;
 mod server_options;

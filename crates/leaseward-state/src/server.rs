@@ -40,6 +40,7 @@ mod relations;
 pub(crate) mod retry;
 mod signal;
 pub(crate) mod spec;
+mod status;
 pub(crate) mod survivor;
 
 use std::fmt;
@@ -72,6 +73,7 @@ pub use spec::{
     Announce, Failback, FloatingAddress, HealthCheck, Hook, HookStep, InheritedTimeouts, ManagerKind, Mount, Probe,
     ResourceLimits, RestartPolicy, ServerExtension, ServerSpec,
 };
+pub use status::{IdleCause, ServerStatus, StuckStep};
 pub use survivor::Survivor;
 
 /// How reliably a machine can stop a server whose lease has ended. The level determines how long the leader waits
@@ -334,66 +336,6 @@ pub enum Cause {
     Grouped,
     /// A server that it starts after, or the service that it runs with, was interrupted.
     Dependency,
-}
-
-/// The status that a machine reports for a server that it runs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ServerStatus {
-    /// The assignment is committed, and the agent has not reported yet.
-    Ordered,
-    /// The process runs; it has not passed its first check.
-    Starting {
-        /// Its process id on the machine.
-        pid: u32,
-    },
-    /// It passed its check.
-    Running {
-        /// Its process id on the machine.
-        pid: u32,
-    },
-    /// Its checks fail.
-    Unhealthy {
-        /// Its process id on the machine.
-        pid: u32,
-        /// The reason that the check failed.
-        why: Failure,
-    },
-    /// It ended and waits for its restart in place.
-    Restarting {
-        /// How it ended.
-        why: Failure,
-    },
-    /// It is being stopped.
-    Stopping,
-    /// The server's resources are being prepared: config sets, mounts, addresses, hooks.
-    Preparing {
-        /// The current step.
-        step: String,
-    },
-    /// The instance is dead, but its cleanup is blocked, for example by a busy mount or a failed hook.
-    Stuck {
-        /// The blocked step.
-        step: String,
-        /// The cause.
-        why: Failure,
-    },
-}
-
-impl ServerStatus {
-    /// The step of [`Self::Stuck`] while the agent cannot end the server, for example a process that survives SIGKILL.
-    pub const KILL_STEP: &str = "kill";
-    /// The step of [`Self::Stuck`] while the agent cannot release a file system whose storage has failed.
-    pub const DEAD_STORAGE_STEP: &str = "dead storage";
-
-    /// Returns the cause, if the agent is stuck on something that only a reset of the machine is sure to end. A healthy
-    /// mount that is merely busy is no such thing.
-    #[must_use]
-    pub fn needs_reset(&self) -> Option<&Failure> {
-        match self {
-            Self::Stuck { step, why } if step == Self::KILL_STEP || step == Self::DEAD_STORAGE_STEP => Some(why),
-            _ => None,
-        }
-    }
 }
 
 /// An assignment whose session has ended.

@@ -37,7 +37,6 @@ use crate::name::{MachineName, ServerName};
 use crate::table::Table;
 use crate::token::ClusterMillis;
 
-pub use crate::legacy::markers::{UNIT_STOPPED, UNIT_UPGRADING, unit_downtime};
 pub use command::{ReportMounts, ReportUnits};
 pub use mounts::{DiskIdentity, FoundMount, MountStatus, MountStatuses, is_exclusive_disk, is_multi_mount_type};
 pub use poll::{MountOrder, UnitOrders, UnitServer, UnitsPoll};

@@ -6,11 +6,10 @@ use leaseward_state::feature::PROOFS;
 use leaseward_state::network::{FaultyLink, Severity};
 use leaseward_state::notify::Problem;
 use leaseward_state::server::{
-    FailedAttempt, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted, failed_move, failure_of, is_serving,
-    mount_pin, retrying,
+    FailedAttempt, FenceLevel, HookStep, Placement, Server, ServerStatus, StuckStep, Wanted, failed_move, failure_of,
+    is_serving, mount_pin, retrying,
 };
 use leaseward_state::standby::{CheckKind, Standby, check_result};
-use leaseward_state::unit::unit_downtime;
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::kinds;
@@ -79,7 +78,7 @@ fn outage(
 
     let (description, _) = status_text(&at.status);
     Some(match &at.status {
-        status if is_stuck(status) => kind.of("server", name, format!("server {name}: {description}")),
+        status if status.is_stuck() => kind.of("server", name, format!("server {name}: {description}")),
         _ if is_unreachable(state, server) => blocked("may be down"),
         _ if !is_wanted => return None,
         // It has failed until it has stayed up for a while.
@@ -88,7 +87,7 @@ fn outage(
             let text = format!("server {name} is suspended, and serves nothing until it is resumed");
             kinds::SERVER_SUSPENDED.of("server", name, text).then(format!("leaseward server resume {name}"))
         }
-        status if unit_downtime(status).is_some() => {
+        ServerStatus::Idle { .. } => {
             kind.of("server", name, format!("server {name} is down on {}: {description}", at.machine))
         }
         ServerStatus::Restarting { .. } if at.moving.is_none() => {
@@ -228,12 +227,6 @@ fn instance_problems(state: &State, set: &InstanceSet<'_>) -> Vec<Problem> {
     problems
 }
 
-/// Returns whether a server's cleanup is blocked. The `pre_stop` hook is tried once and blocks nothing.
-#[must_use]
-pub fn is_stuck(status: &ServerStatus) -> bool {
-    matches!(status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name())
-}
-
 /// Returns a reported status as text, with the process ID.
 #[must_use]
 pub fn status_text(status: &ServerStatus) -> (String, Option<u32>) {
@@ -241,19 +234,16 @@ pub fn status_text(status: &ServerStatus) -> (String, Option<u32>) {
         ServerStatus::Ordered => ("assigned, no report yet".into(), None),
         ServerStatus::Starting { pid } => ("starting".into(), Some(*pid)),
         ServerStatus::Running { pid } => ("running".into(), Some(*pid)),
-        _ if status.is_suspended() => ("suspended".into(), None),
-        ServerStatus::Unhealthy { why, .. } if unit_downtime(status).is_some() => (why.to_string(), None),
+        ServerStatus::Idle { cause, .. } => (cause.to_string(), None),
         ServerStatus::Unhealthy { pid, why } => (format!("health check failed: {why}"), Some(*pid)),
         ServerStatus::Restarting { why } => (format!("restarted in place: {why}"), None),
         ServerStatus::Stopping => ("stopping".into(), None),
         ServerStatus::Preparing { step } => (format!("preparing: {step}"), None),
-        ServerStatus::Stuck { step, why } if step == ServerStatus::KILL_STEP => {
-            (format!("cannot be killed: {why}"), None)
-        }
-        ServerStatus::Stuck { step, why } if step == HookStep::Fence.name() => {
+        ServerStatus::Stuck { step: StuckStep::Kill, why } => (format!("cannot be killed: {why}"), None),
+        ServerStatus::Stuck { step: StuckStep::Hook(HookStep::Fence), why } => {
             (format!("its fence hook failed: {why}"), None)
         }
-        ServerStatus::Stuck { step, why } if is_stuck(status) => {
+        ServerStatus::Stuck { step, why } if status.is_stuck() => {
             (format!("exited; cleanup is stuck at {step}: {why}"), None)
         }
         ServerStatus::Stuck { step, why } => (format!("stopping, though {step} failed: {why}"), None),

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use leaseward_state::network::Severity;
-use leaseward_state::server::{HookStep, Server, ServerStatus, Wanted, failed_move, mount_pin};
+use leaseward_state::server::{Server, Wanted, failed_move, mount_pin};
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::fitness::{Request, are_apart};
@@ -289,10 +289,7 @@ fn check_destination(
 
 /// Returns whether a server will vacate a machine without an operator's help.
 pub(super) fn is_leaving(state: &State, (name, server): Member<'_>, machine: &MachineName) -> bool {
-    let is_stuck = |server: &Server| {
-        let status = server.assignment().map(|assignment| &assignment.status);
-        matches!(status, Some(ServerStatus::Stuck { step, .. }) if step != HookStep::PreStop.name())
-    };
+    let is_stuck = |server: &Server| server.assignment().is_some_and(|at| at.status.is_stuck());
     let Some(assignment) = server.assignment().filter(|assignment| assignment.machine == *machine) else {
         return false;
     };

@@ -9,7 +9,7 @@ use leaseward_state::command::ServerReport;
 use leaseward_state::network::LinkFault::{NoCarrier, Recovering};
 use leaseward_state::order::Action;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{ServerExtension, ServerKind, ServerSpec, ServerStatus, Wanted};
+use leaseward_state::server::{HookStep, ServerExtension, ServerKind, ServerSpec, ServerStatus, StuckStep, Wanted};
 use leaseward_state::service::{Activation, MigrationPolicy, ServiceAction, ServiceReport, ServiceSpec};
 use leaseward_state::{Command, Reply, ServiceName, Term};
 
@@ -200,7 +200,7 @@ fn stuck_or_slow_address_holds_back_only_itself() {
         fixture.move_to("b");
         assert_eq!(fixture.step(), None);
         if is_stuck {
-            let status = ServerStatus::Stuck { step: "address_del".into(), why: "busy".into() };
+            let status = ServerStatus::Stuck { step: StuckStep::Hook(HookStep::AddressDel), why: "busy".into() };
             let token = fixture.world.state.token(&server("ip").lease()).unwrap();
             let report = ServerReport::Status { status, restarts: 0 };
             fixture.world.apply(Command::ReportServer { server: server("ip"), token, report });

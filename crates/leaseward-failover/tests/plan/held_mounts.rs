@@ -7,8 +7,8 @@ use leaseward_failover::plan::Plan;
 use leaseward_state::command::ServerReport;
 use leaseward_state::network::LinkFault;
 use leaseward_state::server::{
-    Failback, HeldMounts, Hook, HookStep, Mount, ServerCommand, ServerSpec, ServerStatus, Wanted, failed_move,
-    failure_of,
+    Failback, HeldMounts, Hook, HookStep, Mount, ServerCommand, ServerSpec, ServerStatus, StuckStep, Wanted,
+    failed_move, failure_of,
 };
 use leaseward_state::{Command, FencingToken, Refusal, Reply, Term};
 
@@ -303,7 +303,7 @@ fn volumes_that_stayed_active_after_a_lost_lease_start_again_in_place() {
 fn server_on_dead_storage_keeps_its_volumes_but_does_not_start_again() {
     for is_held_first in [true, false] {
         let world = &mut on_volumes(true);
-        let status = ServerStatus::Stuck { step: ServerStatus::DEAD_STORAGE_STEP.into(), why: "I/O error".into() };
+        let status = ServerStatus::Stuck { step: StuckStep::DeadStorage, why: "I/O error".into() };
         let old = token(world, "db");
         if is_held_first {
             hold(world, "db");

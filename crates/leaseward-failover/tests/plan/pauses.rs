@@ -2,8 +2,7 @@
 
 use leaseward_state::command::ServerReport;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{ServerCommand, ServerStatus, Wanted};
-use leaseward_state::unit::UNIT_STOPPED;
+use leaseward_state::server::{IdleCause, ServerCommand, ServerStatus, Wanted};
 use leaseward_state::{Reply, UnixMillis};
 
 use crate::world::{World, machine, machines, ms, server};
@@ -68,14 +67,14 @@ fn a_paused_group_starts_again_in_order() {
 
 #[test]
 fn a_paused_server_that_an_operator_took_out_of_service_stays_down() {
-    for reason in [ServerStatus::SUSPENDED, UNIT_STOPPED] {
+    for cause in [IdleCause::Suspended, IdleCause::UnitStopped] {
         let mut world = in_maintenance();
-        report_status(&mut world, ServerStatus::Unhealthy { pid: 0, why: reason.into() });
+        report_status(&mut world, ServerStatus::Idle { pid: 0, cause });
         report_status(&mut world, ServerStatus::Stopping);
         let mut expired = world.reload();
         expired.restart_agent("m2");
         world.dead("pay", None);
-        assert_eq!([world.converge(), expired.converge()], ["", ""], "{reason}");
+        assert_eq!([world.converge(), expired.converge()], ["", ""], "{cause}");
     }
 
     let mut world = in_maintenance();

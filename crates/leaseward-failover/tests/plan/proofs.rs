@@ -4,7 +4,8 @@ use leaseward_state::command::ServerReport;
 use leaseward_state::machine::{MachineCommand, ResetObstacle, ResetStep};
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{
-    FenceLevel, FenceProof, Hook, HookStep, Mount, OcfResource, ServerKind, ServerSpec, ServerStatus, stuck_instance,
+    FenceLevel, FenceProof, Hook, HookStep, Mount, OcfResource, ServerKind, ServerSpec, ServerStatus, StuckStep,
+    stuck_instance,
 };
 use leaseward_state::{Command, Reply, Term};
 
@@ -59,8 +60,8 @@ fn prove(world: &mut World, proof: FenceProof) -> Reply {
     world.apply(Command::ProveDead { server: server("db"), token, proof, term: Term(1) })
 }
 
-fn report_stuck(world: &mut World, step: &str) {
-    let status = ServerStatus::Stuck { step: step.into(), why: "process 7 survives".into() };
+fn report_stuck(world: &mut World, step: StuckStep) {
+    let status = ServerStatus::Stuck { step, why: "process 7 survives".into() };
     world.report("db", |_| ServerReport::Status { status, restarts: 0 });
 }
 
@@ -161,7 +162,7 @@ fn reset_drains_then_lets_the_hook_run_and_keeps_a_fenced_machine_drained() {
     world.cordon("m1", "by an operator");
     let cordon = |world: &World| world.state.machine(&machine("m1")).and_then(|it| it.cordoned.clone());
     let before = cordon(&world);
-    report_stuck(&mut world, ServerStatus::KILL_STEP);
+    report_stuck(&mut world, StuckStep::Kill);
 
     assert!(!reset(&mut world, ResetStep::Fence) && reset(&mut world, ResetStep::HandOver));
     assert!(cordon(&world).is_some_and(|it| it.drains) && !begin_hook(&mut world));
@@ -183,16 +184,16 @@ fn reset_drains_then_lets_the_hook_run_and_keeps_a_fenced_machine_drained() {
 #[test]
 fn no_reset_for_a_busy_mount_without_means_or_during_a_pause() {
     let mut busy = running(Some(1_000), |_| {});
-    report_stuck(&mut busy, HookStep::Unmount.name());
+    report_stuck(&mut busy, StuckStep::Hook(HookStep::Unmount));
     assert!(!reset(&mut busy, ResetStep::HandOver));
 
     let mut bare = running(None, |_| {});
-    report_stuck(&mut bare, ServerStatus::DEAD_STORAGE_STEP);
+    report_stuck(&mut bare, StuckStep::DeadStorage);
     assert_eq!(bare.state.reset_obstacle(&server("db")), Some(ResetObstacle::NoMeans));
     assert!(!reset(&mut bare, ResetStep::HandOver));
 
     let mut paused = running(Some(1_000), |_| {});
-    report_stuck(&mut paused, ServerStatus::DEAD_STORAGE_STEP);
+    report_stuck(&mut paused, StuckStep::DeadStorage);
     assert!(reset(&mut paused, ResetStep::HandOver));
     paused.pause("db", Some(Pause { why: "repair".into(), until: None }));
     assert!(!reset(&mut paused, ResetStep::Fence) && reset(&mut paused, ResetStep::End));
@@ -203,10 +204,10 @@ fn returned_machine_reports_what_it_cannot_release() {
     let mut world = running(Some(1_000), guest);
     world.close("m1");
     world.open_machine("m1", false);
-    report_stuck(&mut world, ServerStatus::KILL_STEP);
+    report_stuck(&mut world, StuckStep::Kill);
     assert_eq!(stuck_instance(&world.state, &server("db")).map(|it| it.why), Some("process 7 survives"));
     assert!(reset(&mut world, ResetStep::HandOver));
 
-    report_stuck(&mut world, HookStep::Unmount.name());
+    report_stuck(&mut world, StuckStep::Hook(HookStep::Unmount));
     assert!(!reset(&mut world, ResetStep::Fence), "the mount is now only busy");
 }

@@ -171,7 +171,9 @@ impl Servers {
                     self.track(server).interrupt(at, 0, false);
                     self.restarts.with_label_values(&[server.as_str()]).inc();
                 }
-                ServerStatus::Unhealthy { .. } | ServerStatus::Stopping => self.track(server).interrupt(at, 0, false),
+                ServerStatus::Unhealthy { .. } | ServerStatus::Idle { .. } | ServerStatus::Stopping => {
+                    self.track(server).interrupt(at, 0, false)
+                }
                 _ => {}
             },
             _ => {}

@@ -9,7 +9,7 @@ use leaseward_state::server::{
 };
 use leaseward_state::standby::CheckKind;
 use leaseward_state::text::{needs_escape, shell_word};
-use leaseward_state::unit::{unit_downtime, unit_of};
+use leaseward_state::unit::unit_of;
 use leaseward_state::{Event, ServerName, State};
 
 use super::events::proof;
@@ -62,9 +62,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
 
             match &assignment.status {
                 status if status.is_suspended() => explanation.because("an operator suspended the server"),
-                status @ ServerStatus::Unhealthy { why, .. } if unit_downtime(status).is_some() => {
-                    explanation.because(why.to_string());
-                }
+                ServerStatus::Idle { cause, .. } => explanation.because(cause.to_string()),
                 ServerStatus::Unhealthy { why, .. } => explanation.because(format!("health check failed: {why}")),
                 ServerStatus::Restarting { why } => explanation.because(format!("the process ended: {why}")),
                 ServerStatus::Stuck { why, .. } => explanation.because(why.to_string()),
@@ -211,13 +209,13 @@ fn blocked(state: &State, name: &ServerName, server: &Server, choice: &Choice, r
 
 fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
     match &server.placement {
-        Placement::Assigned(at) if server.wanted == Wanted::Stopped && !view::is_stuck(&at.status) => {
+        Placement::Assigned(at) if server.wanted == Wanted::Stopped && !at.status.is_stuck() => {
             format!("{name} is being stopped on {}, where it has token {}.", at.machine, at.token)
         }
         Placement::Assigned(at) => {
             let (machine, token, since) = (&at.machine, at.token, Time::from(at.at));
             match (&at.moving, &at.status) {
-                (_, status @ ServerStatus::Stuck { step, .. }) if view::is_stuck(status) => {
+                (_, status @ ServerStatus::Stuck { step, .. }) if status.is_stuck() => {
                     format!("{name} has exited, but cleanup is STUCK on {machine}, token {token}: {step}.")
                 }
                 (Some(to), _) if to.machine == *machine => format!("{name} is being restarted on {machine}."),
@@ -240,7 +238,7 @@ fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
                 (None, status) if status.is_suspended() => {
                     format!("{name} is suspended on {machine}, token {token}: its processes are frozen.")
                 }
-                (None, status) if unit_downtime(status).is_some() => {
+                (None, ServerStatus::Idle { .. }) => {
                     format!("{name} is DOWN on {machine}, token {token}: it keeps its lease, and waits for its unit.")
                 }
                 (None, ServerStatus::Unhealthy { .. }) => {
@@ -457,7 +455,7 @@ fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName,
             explanation
                 .hint(format!("leaseward machine get {}", expired.machine), "check whether its agent reconnected");
         }
-        Placement::Assigned(at) if view::is_stuck(&at.status) => {
+        Placement::Assigned(at) if at.status.is_stuck() => {
             explanation.hint(format!("leaseward server logs {name}"), "see the output of the failing step");
             explanation.hint("leaseward server apply -f FILE", "correct only that step's hook; the retry uses it");
         }

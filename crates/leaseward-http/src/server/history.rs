@@ -14,7 +14,6 @@ use leaseward_state::server::{Cause, FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
 use super::events::{cause_name, planned_move, proof};
-use super::view;
 use crate::model::{Duration, History, Incident, IncidentOutcome, Phase, Time, Timeline};
 use crate::view::describe::{describe, describe_with_reason};
 use crate::view::position::{Position, steady_time};
@@ -198,7 +197,9 @@ impl<'a> OpenIncident<'a> {
             Event::ServerMoving { cause, .. } => planned_move(state, recorded).map_or(cause_name(*cause), |it| it.0),
             Event::ServerReported { status: ServerStatus::Restarting { .. }, .. } => "crashed",
             Event::ServerReported { status, .. } if status.is_suspended() => "suspended",
-            Event::ServerReported { status: ServerStatus::Unhealthy { .. }, .. } => "unhealthy",
+            Event::ServerReported { status: ServerStatus::Unhealthy { .. } | ServerStatus::Idle { .. }, .. } => {
+                "unhealthy"
+            }
             Event::ServerReported { status: ServerStatus::Stopping, .. } | Event::ServerStopped { .. } => "stopped",
             _ => return None,
         };
@@ -361,7 +362,7 @@ impl<'a> OpenIncident<'a> {
                 self.down_since.get_or_insert(at);
                 "crashed"
             }
-            ServerStatus::Unhealthy { .. } => {
+            ServerStatus::Unhealthy { .. } | ServerStatus::Idle { .. } => {
                 self.down_since.get_or_insert(at);
                 if status.is_suspended() { "suspended" } else { "unhealthy" }
             }
@@ -369,8 +370,12 @@ impl<'a> OpenIncident<'a> {
                 self.down_since.get_or_insert(at);
                 "stopping"
             }
-            status if view::is_stuck(status) => "stuck",
-            ServerStatus::Preparing { step } | ServerStatus::Stuck { step, .. } => {
+            status if status.is_stuck() => "stuck",
+            ServerStatus::Stuck { step, .. } => {
+                self.phase(step.name(), at, text);
+                return false;
+            }
+            ServerStatus::Preparing { step } => {
                 self.phase(step, at, text);
                 return false;
             }

@@ -1,7 +1,7 @@
 //! Builds the API's servers from the state.
 
 use leaseward_core::internal::problems::is_reported_failed;
-pub(crate) use leaseward_core::internal::problems::{is_stuck, link_outage, status_text as status};
+pub(crate) use leaseward_core::internal::problems::{link_outage, status_text as status};
 use leaseward_state::server::{
     FailoverTarget, FenceEarned, Placement, Readiness, Server, ServerStatus, Wanted, failure_of, is_pruned, retrying,
     server_grace_ms,
@@ -30,7 +30,7 @@ pub(crate) fn phase(server: &Server) -> ServerPhase {
         Placement::Expired(expired) if expired.fence.is_some() => ServerPhase::Fenced,
         Placement::Expired(_) => ServerPhase::Fencing,
         // A stuck cleanup blocks every desired state.
-        Placement::Assigned(assignment) if is_stuck(&assignment.status) => ServerPhase::Stuck,
+        Placement::Assigned(assignment) if assignment.status.is_stuck() => ServerPhase::Stuck,
         Placement::Assigned(_) if server.wanted == Wanted::Stopped => ServerPhase::Stopping,
         Placement::Assigned(assignment) if assignment.moving.is_some() => ServerPhase::Moving,
         Placement::Assigned(assignment) => match assignment.status {
@@ -39,7 +39,7 @@ pub(crate) fn phase(server: &Server) -> ServerPhase {
             ServerStatus::Running { .. } => ServerPhase::Running,
             // The released enum has no variant for it.
             _ if assignment.status.is_suspended() => ServerPhase::Running,
-            ServerStatus::Unhealthy { .. } => ServerPhase::Unhealthy,
+            ServerStatus::Unhealthy { .. } | ServerStatus::Idle { .. } => ServerPhase::Unhealthy,
             ServerStatus::Restarting { .. } => ServerPhase::Restarting,
             ServerStatus::Stopping => ServerPhase::Stopping,
             ServerStatus::Preparing { .. } => ServerPhase::Preparing,

@@ -2,7 +2,7 @@
 
 use leaseward_state::command::{Assign, ServerReport};
 use leaseward_state::propose::Propose;
-use leaseward_state::server::{Cause, Certificate, Exit, FenceProof, ServerStatus};
+use leaseward_state::server::{Cause, Certificate, Exit, FenceProof, HookStep, IdleCause, ServerStatus, StuckStep};
 use leaseward_state::{Command, FencingToken, MachineName, Reply, ServerName, SessionId};
 use leaseward_test_support::wait;
 use serde_json::{Value, json};
@@ -294,11 +294,16 @@ async fn abnormal_states_are_warnings() {
     let cordon = json!({ "reason": "flapping", "quarantine": true });
     cluster.post("/v1/machines/m2/cordon", cordon).await.ok(200);
     assert!(warnings().await.contains("machine m2 is quarantined: flapping"));
-    report_status(&cluster, token, ServerStatus::Unhealthy { pid: 0, why: "suspended".into() }).await;
+    report_status(&cluster, token, ServerStatus::Idle { pid: 0, cause: IdleCause::Suspended }).await;
     assert!(warnings().await.contains("server pay is suspended") && !warnings().await.contains("health"));
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["suspended"], true);
     cluster.get("/v1/health/server/pay").await.ok(503);
-    report_status(&cluster, token, ServerStatus::Stuck { step: "unmount".into(), why: "/srv is busy".into() }).await;
+    report_status(
+        &cluster,
+        token,
+        ServerStatus::Stuck { step: StuckStep::Hook(HookStep::Unmount), why: "/srv is busy".into() },
+    )
+    .await;
     report_status(&cluster, token, ServerStatus::Stopping).await;
     assert!(warnings().await.contains("server pay: exited; cleanup is stuck at unmount: /srv is busy"));
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["phase"], "stuck");

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use leaseward_os::spawn_blocking;
 use leaseward_state::Failure;
-use leaseward_state::server::{HookStep, OcfResource, ServerKind, ServerStatus};
+use leaseward_state::server::{HookStep, OcfResource, ServerKind, StuckStep};
 
 use super::mount::{MountEntry, holders, resolve_point, table};
 use super::{Record, ServerResources, StepFailure};
@@ -16,8 +16,8 @@ use crate::os::storage_probe;
 /// What keeps an instance from ending.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Obstacle {
-    /// [`ServerStatus::KILL_STEP`] or [`ServerStatus::DEAD_STORAGE_STEP`].
-    pub(crate) step: &'static str,
+    /// [`StuckStep::Kill`] or [`StuckStep::DeadStorage`].
+    pub(crate) step: StuckStep,
     pub(crate) why: Failure,
 }
 
@@ -72,11 +72,11 @@ impl ServerResources {
         if let Some((point, why)) = find_dead(mounts).await {
             let held_by = spawn_blocking(move || holders(&point)).await.unwrap_or_default();
             let cause = if held_by.is_empty() { failure.describe() } else { held_by.into() };
-            return Some(Obstacle { step: ServerStatus::DEAD_STORAGE_STEP, why: format!("{why}; {cause}").into() });
+            return Some(Obstacle { step: StuckStep::DeadStorage, why: format!("{why}; {cause}").into() });
         }
 
         // The cleanup has this outcome if it hangs, or if `monitor` still finds the resource.
         let is_unstoppable = active.is_some() && storage.is_none() && failure.outcome == HookOutcome::NeedsFence;
-        is_unstoppable.then(|| Obstacle { step: ServerStatus::KILL_STEP, why: failure.why.clone() })
+        is_unstoppable.then(|| Obstacle { step: StuckStep::Kill, why: failure.why.clone() })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use leaseward_state::server::ServerStatus;
+use leaseward_state::server::StuckStep;
 
 use super::survivors::Survivors;
 use crate::limits::KILL_TIMEOUT;
@@ -37,14 +37,13 @@ impl DeadEnd {
             return;
         };
         let is_stuck = self.dying.get_or_insert(ProgressWatch::new(mark, now)).is_stuck(mark, now, KILL_TIMEOUT);
-        self.survivors = is_stuck.then_some(Obstacle { step: ServerStatus::KILL_STEP, why: why.into() });
+        self.survivors = is_stuck.then_some(Obstacle { step: StuckStep::Kill, why: why.into() });
     }
 
     /// Records what is behind the last failure of the teardown.
     pub(super) fn record_teardown(&mut self, obstacle: Option<Obstacle>) {
         // The output of an OCF agent differs in each attempt.
-        let is_kill =
-            |obstacle: &Option<Obstacle>| obstacle.as_ref().is_some_and(|it| it.step == ServerStatus::KILL_STEP);
+        let is_kill = |obstacle: &Option<Obstacle>| obstacle.as_ref().is_some_and(|it| it.step == StuckStep::Kill);
         if !(is_kill(&self.teardown) && is_kill(&obstacle)) {
             self.teardown = obstacle;
         }

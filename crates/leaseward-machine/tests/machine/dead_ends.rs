@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use leaseward_machine::{BootInstant, StartOrder, StopMode, Supervisor, SupervisorEvent, SupervisorEventKind};
-use leaseward_state::server::{HookStep, Mount, OcfResource, ServerKind, ServerSpec, ServerStatus};
+use leaseward_state::server::{HookStep, Mount, OcfResource, ServerKind, ServerSpec, StuckStep};
 use leaseward_test_support::{left_out, system_command};
 use rustix::process::Signal;
 use tokio::sync::mpsc::Receiver;
@@ -59,7 +59,7 @@ impl Drop for Disk {
     }
 }
 
-async fn needs_reset(events: &mut Receiver<SupervisorEvent>, expected: &str) -> String {
+async fn needs_reset(events: &mut Receiver<SupervisorEvent>, expected: StuckStep) -> String {
     loop {
         match next(events).await.1 {
             SupervisorEventKind::NeedsReset { step, why } => {
@@ -100,7 +100,7 @@ async fn unkillable_process_is_reported_by_each_agent_and_starves_the_watchdog_o
     let deadline = BootInstant::now() + lease;
     let (_, child) = start_hung(&supervisor, &disk, |spec| StartOrder { deadline, ..order(spec) }).await;
     let stopping = stop(&supervisor);
-    let why = needs_reset(&mut events, ServerStatus::KILL_STEP).await;
+    let why = needs_reset(&mut events, StuckStep::Kill).await;
     assert!(why.contains(&format!("{child} (sh, state D in ")), "{why}");
 
     stopping.abort();
@@ -108,7 +108,7 @@ async fn unkillable_process_is_reported_by_each_agent_and_starves_the_watchdog_o
     while events.recv().await.is_some() {}
     let (supervisor, _, mut events) = supervise(&fixture).await;
     device.guard(&supervisor).await;
-    assert_eq!(needs_reset(&mut events, ServerStatus::KILL_STEP).await, why);
+    assert_eq!(needs_reset(&mut events, StuckStep::Kill).await, why);
     device.until_starved(deadline).await;
 
     disk.thaw();
@@ -127,7 +127,7 @@ async fn unkillable_process_is_reported_after_a_crash_and_after_a_deadline() {
         if crashes {
             signal(main, Signal::KILL);
         }
-        let why = needs_reset(&mut events, ServerStatus::KILL_STEP).await;
+        let why = needs_reset(&mut events, StuckStep::Kill).await;
         assert!(why.contains(&format!("{child} (sh")), "{why}");
         disk.thaw();
         stop(&supervisor).await.unwrap();
@@ -146,7 +146,7 @@ async fn unkillable_hook_is_reported() {
     supervisor.start(order(spec)).await.unwrap();
     run("fsfreeze", &["-f", &disk.mount.at]);
     let stopping = stop(&supervisor);
-    let why = needs_reset(&mut events, ServerStatus::KILL_STEP).await;
+    let why = needs_reset(&mut events, StuckStep::Kill).await;
     assert!(why.contains("(touch, state D"), "{why}");
     disk.thaw();
     stopping.await.unwrap();
@@ -175,7 +175,7 @@ async fn dead_file_system_is_not_reused_and_its_holder_is_reported() {
         drop(supervisor);
         while events.recv().await.is_some() {}
         let (_supervisor, _, mut events) = supervise(&fixture).await;
-        let why = needs_reset(&mut events, ServerStatus::DEAD_STORAGE_STEP).await;
+        let why = needs_reset(&mut events, StuckStep::DeadStorage).await;
         assert!(why.contains(&format!("{} (sleep)", holder.0.id())), "{why}");
         drop(holder);
         while !matches!(
@@ -241,7 +241,7 @@ async fn failing_ocf_stop_needs_a_reset_only_for_an_active_resource_that_is_no_s
         let stopping = stop(&supervisor);
         match next(&mut events).await.1 {
             event if is_reset => {
-                assert_matches!(event, SupervisorEventKind::NeedsReset { step: ServerStatus::KILL_STEP, .. });
+                assert_matches!(event, SupervisorEventKind::NeedsReset { step: StuckStep::Kill, .. });
             }
             event => assert_matches!(event, SupervisorEventKind::Stuck { .. }, "{kind}"),
         }

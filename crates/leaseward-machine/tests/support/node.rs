@@ -79,7 +79,7 @@ pub(crate) async fn event_summaries(events: &mut Receiver<SupervisorEvent>, last
         let summary = match kind {
             SupervisorEventKind::Started { .. } => "started".to_owned(),
             SupervisorEventKind::Ready { .. } => "ready".to_owned(),
-            SupervisorEventKind::Unhealthy { .. } => "unhealthy".to_owned(),
+            SupervisorEventKind::Unhealthy { .. } | SupervisorEventKind::Idle { .. } => "unhealthy".to_owned(),
             SupervisorEventKind::Exited { exit, restarts_in, .. } => match restarts_in {
                 Some(wait) => format!("{exit}, again in {}", wait.as_millis()),
                 None => exit.to_string(),

@@ -80,7 +80,7 @@ pub(crate) fn server_statuses() -> Vec<ServerStatus> {
         ServerStatus::Restarting { why: "r".into() },
         ServerStatus::Stopping,
         ServerStatus::Preparing { step: "mount".into() },
-        ServerStatus::Stuck { step: "unmount".into(), why: "w".into() },
+        ServerStatus::Stuck { step: leaseward_state::server::StuckStep::Hook(HookStep::Unmount), why: "w".into() },
     ]
 }
 

@@ -4,14 +4,12 @@
 //!   such links.
 //! - A machine's effective labels reach its agent in the `members` of a config policy.
 //! - An unreadable boot ID is a prefix of the boot ID.
-//! - A suspended server is reported as unhealthy, with a fixed reason.
 
 use std::collections::BTreeMap;
 
 use crate::config::links::Links;
 use crate::config::spec::SetSpec;
 use crate::name::MachineName;
-use crate::server::ServerStatus;
 use crate::session::Incarnation;
 
 /// Marks the `members` of an order as the machine's effective labels. Agents have no other use for that field, and the
@@ -62,31 +60,5 @@ impl Incarnation {
 
     pub(crate) fn has_boot_id(&self) -> bool {
         !self.boot_id.is_empty() && !self.boot_id.starts_with(Self::UNKNOWN_BOOT)
-    }
-}
-
-/// The reason of the [`ServerStatus::Unhealthy`] status of a paused server whose unit is stopped.
-pub const UNIT_STOPPED: &str = "its unit is stopped; start it with systemctl, or end the pause";
-
-/// The same for a unit that a package has stopped.
-pub const UNIT_UPGRADING: &str = "its unit is stopped while a package manager runs";
-
-/// Returns the reason, if a status means that a server's unit is stopped while its run goes on.
-#[must_use]
-pub fn unit_downtime(status: &ServerStatus) -> Option<&str> {
-    let ServerStatus::Unhealthy { why, .. } = status else { return None };
-    (*why == UNIT_STOPPED.into() || *why == UNIT_UPGRADING.into()).then(|| why.reason())
-}
-
-impl ServerStatus {
-    /// The reason of the [`Self::Unhealthy`] status that stands for a suspension.
-    #[doc(hidden)]
-    pub const SUSPENDED: &str = "suspended";
-
-    /// Returns whether an operator has frozen the server's processes.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_suspended(&self) -> bool {
-        matches!(self, Self::Unhealthy { why, .. } if *why == Self::SUSPENDED.into())
     }
 }

@@ -4,7 +4,7 @@
 //! whether it has released them.
 
 use super::marks::ServerMarks;
-use super::{FenceEarned, FenceProof, Placement, ServerStatus};
+use super::{FenceEarned, FenceProof, Placement, ServerStatus, StuckStep};
 use crate::failure::Failure;
 use crate::feature::PROOFS;
 use crate::name::{MachineName, ServerName};
@@ -19,7 +19,7 @@ pub struct StuckInstance<'a> {
     /// Its machine.
     pub machine: &'a MachineName,
     /// The blocked step.
-    pub step: &'a str,
+    pub step: &'a StuckStep,
     /// The cause.
     pub why: &'a Failure,
     /// Whether only a reset of the machine is sure to end it.
@@ -42,7 +42,7 @@ pub fn stuck_instance<'a>(state: &'a State, name: &ServerName) -> Option<StuckIn
         _ => return None,
     };
     let ServerStatus::Stuck { step, why } = status else { return None };
-    Some(StuckInstance { machine, step, why, needs_reset: status.needs_reset().is_some() })
+    Some(StuckInstance { machine, step, why, needs_reset: status.needs_reset() })
 }
 
 /// Returns why the fence hook last failed against a lost instance that is not proven dead yet.

@@ -134,7 +134,7 @@ impl State {
         if let found @ Some(_) = mounted_dependent(self, name) {
             return found;
         }
-        if !matches!(assignment.status, ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. }) {
+        if !assignment.status.is_started() {
             return None;
         }
         // Without its network the server is already out of service, and other machines must not prolong that.

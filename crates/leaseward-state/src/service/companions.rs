@@ -13,7 +13,7 @@ use super::DeactivationHold;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::record::stored::DocRow;
 use crate::rules::SafetyRule;
-use crate::server::{Assignment, HookStep, ServerStatus};
+use crate::server::Assignment;
 use crate::state::State;
 
 impl DocRow for DeactivationHold {
@@ -69,8 +69,7 @@ pub(super) fn update_holds(state: &mut State) {
 fn live_companion<'a>(state: &'a State, name: &ServiceName, machine: &MachineName) -> Option<&'a ServerName> {
     let is_live = |assignment: &Assignment| {
         // A failed `pre_stop` does not halt the stop.
-        assignment.machine == *machine
-            && !matches!(&assignment.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name())
+        assignment.machine == *machine && !assignment.status.is_stuck()
     };
     state.companions(name).into_iter().find(|(_, it)| it.assignment().is_some_and(is_live)).map(|(name, _)| name)
 }

@@ -8,7 +8,7 @@ use leaseward_machine::internal::HeldMounts;
 use leaseward_machine::supervisor::Phase;
 use leaseward_machine::{Error, StartOrder, SupervisorEvent, SupervisorEventKind};
 use leaseward_raft::runtime::random::between;
-use leaseward_state::server::{Certificate, Exit, HookStep, ServerStatus};
+use leaseward_state::server::{Certificate, Exit, HookStep, StuckStep};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Entry, MountsFate, POLL, Shared, Supervisor};
@@ -146,7 +146,7 @@ impl Supervisor {
                 if self.0.checker.site(|site| site.dead_storage == Some((host.id(), host.boots()))) {
                     // No later instance may use a dead file system.
                     self.update(server, number, |entry| entry.mounts = MountsFate::Stale);
-                    let step = ServerStatus::DEAD_STORAGE_STEP;
+                    let step = StuckStep::DeadStorage;
                     self.emit(server, SupervisorEventKind::NeedsReset { step, why: "I/O error".into() });
                 } else {
                     self.emit(server, SupervisorEventKind::Stuck { step: HookStep::Unmount, why: "busy".into() });

@@ -138,7 +138,11 @@ pub(super) fn plan_assigned(round: &mut Round<'_>, member: Member<'_>) {
 /// Returns whether a per-machine server's local instance is missing or unhealthy. One that ends stops its dependents.
 fn lacks_instance(state: &State, definition_name: &ServerName, machine: &MachineName) -> bool {
     let local = state.instance_on(definition_name, machine).and_then(|name| state.server(name));
-    local.is_none_or(|server| server.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Unhealthy { .. })))
+    local.is_none_or(|server| {
+        server
+            .assignment()
+            .is_some_and(|at| matches!(at.status, ServerStatus::Unhealthy { .. } | ServerStatus::Idle { .. }))
+    })
 }
 
 pub(super) fn is_due(round: &mut Round<'_>, due: Duration) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an active service is interrupted only for a target that can take it now.
 
-use leaseward_state::server::{Server, ServerStatus};
+use leaseward_state::server::Server;
 use leaseward_state::service::{Duty, MigrationPolicy, ReplicaAction};
 use leaseward_state::{Command, ServerName, ServiceName, State, Term};
 
@@ -110,10 +110,10 @@ pub(crate) fn drain_services(plan: &mut Plan, state: &State, term: Term) {
     for (name, service) in state.services() {
         let must_leave = |host: &ServerName| {
             let is_stopping = state.has_position(name) && !state.server(host).is_some_and(Server::is_staying);
-            state.server(host).and_then(Server::assignment).is_some_and(|at| {
-                is_stopping && matches!(at.status, ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. })
-                    || state.is_on_draining_machine(host)
-            })
+            state
+                .server(host)
+                .and_then(Server::assignment)
+                .is_some_and(|at| is_stopping && at.status.is_started() || state.is_on_draining_machine(host))
         };
         let Some(at) = service.activation.as_ref().filter(|at| must_leave(&at.server)) else {
             continue;

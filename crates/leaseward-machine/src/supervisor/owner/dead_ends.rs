@@ -49,7 +49,7 @@ impl Owner {
             let what = match (entry.dead_end.take_change(), &entry.state) {
                 (None, _) => continue,
                 (Some(Change::Blocked(Obstacle { step, why })), _) => {
-                    error!(%server, token = %entry.token, step, why = why.public(), "server cannot be ended");
+                    error!(%server, token = %entry.token, step = step.name(), why = why.public(), "server cannot be ended");
                     SupervisorEventKind::NeedsReset { step, why }
                 }
                 (Some(Change::Cleared), State::Ending { stuck: Some(failure), .. }) => SupervisorEventKind::Stuck {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use leaseward_state::name::ServerName;
-use leaseward_state::unit::{UNIT_STOPPED, UNIT_UPGRADING};
+use leaseward_state::server::IdleCause;
 use tokio::time::timeout;
 use tracing::info;
 
@@ -49,9 +49,9 @@ impl Owner {
         entry.downtime = new;
 
         let (token, attempt, pid) = (entry.token, entry.attempt, entry.init_pid);
-        let why = match new.wait {
-            Some(Wait::Pause) => UNIT_STOPPED,
-            Some(Wait::Package) => UNIT_UPGRADING,
+        let cause = match new.wait {
+            Some(Wait::Pause) => IdleCause::UnitStopped,
+            Some(Wait::Package) => IdleCause::UnitUpgrading,
             None => {
                 info!(%server, %token, attempt, "the unit is starting again");
                 self.emit(server, SupervisorEventKind::Started { pid });
@@ -60,9 +60,9 @@ impl Owner {
         };
 
         // The cluster recognizes a new attempt by the first report with its number, which must be that of its start.
-        info!(%server, %token, why, "waiting for the unit");
+        info!(%server, %token, why = cause.to_string(), "waiting for the unit");
         self.tolerated.send_if_modified(|servers| servers.remove(server));
-        let what = SupervisorEventKind::Unhealthy { why: why.into() };
+        let what = SupervisorEventKind::Idle { cause };
         self.send_event(SupervisorEvent { server: server.clone(), token, attempt: attempt.saturating_sub(1), what });
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use leaseward_state::Failure;
 use leaseward_state::limits::STOP_GRACE_MS;
 use leaseward_state::name::ServerName;
-use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec, ServerStatus};
+use leaseward_state::server::{Certificate, Exit, HookStep, IdleCause, ServerSpec};
 use leaseward_state::token::FencingToken;
 use tracing::{debug, error, info, warn};
 
@@ -160,7 +160,8 @@ impl Owner {
         }
         entry.hang_reported = false;
         if entry.suspended {
-            return self.emit_untolerated(server, ServerStatus::SUSPENDED.into());
+            self.tolerated.send_if_modified(|servers| servers.remove(server));
+            return self.emit(server, SupervisorEventKind::Idle { cause: IdleCause::Suspended });
         }
 
         // Without a plan there is nothing to check, so a live process counts as healthy.

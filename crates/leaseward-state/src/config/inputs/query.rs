@@ -12,7 +12,7 @@ use crate::limits::keys::PREVIEW_BYTES_MAX;
 use crate::machine::Machine;
 use crate::name::{MachineName, ServerName, ServiceName, SetName};
 use crate::server::query::is_serving;
-use crate::server::{HookStep, Placement, Server, ServerStatus, Wanted};
+use crate::server::{Placement, Server, ServerStatus, Wanted};
 use crate::state::State;
 
 impl State {
@@ -137,14 +137,14 @@ fn server_state(server: &Server) -> &'static str {
         Placement::Expired(_) => "fencing",
         Placement::Assigned(assignment) => match &assignment.status {
             status if status.is_suspended() => "suspended",
-            ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name() => "stuck",
+            status if status.is_stuck() => "stuck",
             _ if server.wanted == Wanted::Stopped => "stopping",
             _ if assignment.moving.is_some() => "moving",
             ServerStatus::Ordered => "ordered",
             ServerStatus::Preparing { .. } => "preparing",
             ServerStatus::Starting { .. } => "starting",
             ServerStatus::Running { .. } => "running",
-            ServerStatus::Unhealthy { .. } => "unhealthy",
+            ServerStatus::Unhealthy { .. } | ServerStatus::Idle { .. } => "unhealthy",
             ServerStatus::Restarting { .. } => "restarting",
             ServerStatus::Stopping | ServerStatus::Stuck { .. } => "stopping",
         },

@@ -15,6 +15,7 @@ use crate::server::apply::reports::count_failure;
 use crate::server::proof::{check_grace, fence_error};
 use crate::server::{
     Cause, Destination, Expired, FenceEarned, FenceProof, HookStep, Placement, Server, ServerKind, ServerStatus,
+    StuckStep,
 };
 use crate::state::State;
 use crate::state::capability::Orphan;
@@ -178,7 +179,7 @@ pub(super) fn record_failed_hook(
 
     let why = truncate(why);
     if fence_error(state, name).is_none() {
-        let status = ServerStatus::Stuck { step: HookStep::Fence.name().to_owned(), why: why.clone() };
+        let status = ServerStatus::Stuck { step: StuckStep::Hook(HookStep::Fence), why: why.clone() };
         events.push(Event::ServerReported { server: name.clone(), machine, token, status });
     }
     edit_marks(state, name, |marks| marks.fence_error = Some(why));

@@ -16,7 +16,7 @@ use crate::rules::SafetyRule;
 use crate::server::held_mounts::MountHold;
 use crate::server::held_mounts::query::{awaits_reset, held_on, holds_volumes, mount_holder};
 use crate::server::marks::HeldMounts;
-use crate::server::{Cause, Destination, HookStep, Placement, Server, ServerStatus, Wanted};
+use crate::server::{Cause, Destination, HookStep, Placement, Server, ServerStatus, StuckStep, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
 use crate::unit::query::users::has_outdated_disks;
@@ -53,7 +53,7 @@ pub(super) fn hold_mounts(state: &mut State, report: &HeldMounts, events: &mut V
         }
 
         // An operation finds the cause in the entry that cancels its move.
-        assignment.status = ServerStatus::Stuck { step: HookStep::Unmount.name().to_owned(), why: why.clone() };
+        assignment.status = ServerStatus::Stuck { step: StuckStep::Hook(HookStep::Unmount), why: why.clone() };
         let (machine, status) = (machine.clone(), assignment.status.clone());
         events.push(Event::ServerReported { server: name.clone(), machine: machine.clone(), token: latest, status });
 
@@ -95,7 +95,7 @@ pub(crate) fn keep_volumes(state: &mut State, events: &mut Vec<Event>) {
 
         // The leader must not repeat the move, and an operation finds the cause in the entry that cancels it.
         state.servers.mount_holds.set(name, MountHold { has_failed_move: true, ..MountHold::clone(hold) });
-        let status = ServerStatus::Stuck { step: HookStep::Unmount.name().to_owned(), why: hold.why.clone() };
+        let status = ServerStatus::Stuck { step: StuckStep::Hook(HookStep::Unmount), why: hold.why.clone() };
         let cause = Event::ServerReported { server: name.clone(), machine, token, status };
         if !events.contains(&cause) {
             events.push(cause);

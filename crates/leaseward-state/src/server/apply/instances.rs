@@ -22,7 +22,7 @@ use crate::refusal::Refusal;
 use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name, is_below};
 use crate::server::retry::query::failure_of;
 use crate::server::spec::ServerExtension;
-use crate::server::{Failback, HookStep, Placement, Server, ServerOptions, ServerSpec, ServerStatus, Wanted};
+use crate::server::{Failback, Placement, Server, ServerOptions, ServerSpec, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
 
@@ -196,9 +196,7 @@ pub(super) fn redefine(state: &mut State, definition_name: &ServerName, events: 
         let is_outdated = !is_equivalent || is_queued || is_failing && server.spec != spec;
 
         // A stuck teardown needs the corrected hook now.
-        let is_stuck = server.assignment().is_some_and(
-            |assignment| matches!(&assignment.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name()),
-        );
+        let is_stuck = server.assignment().is_some_and(|assignment| assignment.status.is_stuck());
         let is_selected =
             state.server(definition_name).is_some_and(|definition| state.selects(&definition.spec, &instance.machine));
         if !is_outdated || is_stuck {

@@ -2,12 +2,11 @@
 
 use super::edit_marks;
 use crate::feature::{PROOFS, SHARED_HOSTS};
-use crate::legacy::markers::UNIT_STOPPED;
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::server::marks::ServerMarks;
 use crate::server::survivor::Survivor;
-use crate::server::{Placement, ServerSpec, ServerStatus};
+use crate::server::{IdleCause, Placement, ServerSpec, ServerStatus};
 use crate::state::State;
 
 impl DocRow for ServerMarks {
@@ -18,7 +17,7 @@ impl DocRow for ServerMarks {
 /// Records whether an operator has taken an instance out of service. A later `Stopping` report hides that status.
 pub(super) fn mark_idle(state: &mut State, name: &ServerName, status: &ServerStatus) {
     let is_idle = match status {
-        ServerStatus::Unhealthy { why, .. } if status.is_suspended() || *why == UNIT_STOPPED.into() => true,
+        ServerStatus::Idle { cause: IdleCause::Suspended | IdleCause::UnitStopped, .. } => true,
         ServerStatus::Starting { .. } | ServerStatus::Running { .. } => false,
         _ => return,
     };

@@ -20,7 +20,7 @@ use crate::server::apply::instances::follow_report;
 use crate::server::apply::rearrange::record_tried_machine;
 use crate::server::held_mounts::query::held_on;
 use crate::server::{
-    Assignment, Cause, Destination, FailedAttempt, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted,
+    Assignment, Cause, Destination, FailedAttempt, FenceProof, Placement, Server, ServerStatus, Wanted,
 };
 use crate::state::State;
 use crate::token::FencingToken;
@@ -115,8 +115,7 @@ fn report_assigned(
             }
 
             // A further stop request does not unblock a teardown.
-            let is_stuck =
-                matches!(&assignment.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name());
+            let is_stuck = assignment.status.is_stuck();
             if is_stuck && *status == ServerStatus::Stopping && state.feature_level() >= crate::feature::QUERIES {
                 return;
             }

@@ -37,7 +37,7 @@ pub(crate) fn mounted_dependent<'a>(state: &'a State, name: &ServerName) -> Opti
 
 /// Returns whether a server is stuck on something that no new instance could use, such as a dead file system.
 pub(crate) fn awaits_reset(state: &State, server: &Server) -> bool {
-    state.feature_level() >= PROOFS && server.assignment().is_some_and(|at| at.status.needs_reset().is_some())
+    state.feature_level() >= PROOFS && server.assignment().is_some_and(|at| at.status.needs_reset())
 }
 
 /// Returns the connected machine on which nothing but the mounts remains of a server's last instance.

@@ -80,7 +80,7 @@ impl Tracker<'_> {
                     attempt: assignment.restarts,
                 };
                 match assignment.status {
-                    ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. } => Some(run),
+                    _ if assignment.status.is_started() => Some(run),
                     // An agent that adopts a server reports it as starting.
                     ServerStatus::Starting { .. } if replica.run.as_ref() == Some(&run) => Some(run),
                     _ => None,

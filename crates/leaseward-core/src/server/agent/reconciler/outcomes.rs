@@ -10,7 +10,7 @@ use std::time::Duration;
 use leaseward_machine::limits::TRY_LATER_PAUSE;
 use leaseward_machine::{Error, HookOutcome, SupervisorEvent, SupervisorEventKind};
 use leaseward_state::command::ServerReport;
-use leaseward_state::server::{Certificate, Connection, Exit, ServerCommand, ServerSpec, ServerStatus};
+use leaseward_state::server::{Certificate, Connection, Exit, ServerCommand, ServerSpec, ServerStatus, StuckStep};
 use leaseward_state::{Command, Failure, FencingToken, MachineName, SessionId};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
@@ -74,7 +74,7 @@ impl Server<'_> {
             // The obstacle may persist while another machine could run the server.
             Error::Remains { why, .. } => {
                 if self.record.failure.stuck.replace(token) != Some(token) {
-                    let status = ServerStatus::Stuck { step: "its previous instance".into(), why: why.clone() };
+                    let status = ServerStatus::Stuck { step: StuckStep::PreviousInstance, why: why.clone() };
                     self.report(token, ServerReport::Status { status, restarts: 0 });
                 }
                 now - start.defer(now, None) > Duration::from_millis(spec.start_timeout_ms) && may_leave_remains
@@ -199,6 +199,7 @@ impl Server<'_> {
             SupervisorEventKind::Unhealthy { why } | SupervisorEventKind::Failed { why } => {
                 failure.cause.replace(why.clone())
             }
+            SupervisorEventKind::Idle { cause } => failure.cause.replace(cause.to_string().into()),
             SupervisorEventKind::HookFailed { step, why, .. } => failure.cause.replace(why.context(step.name())),
             SupervisorEventKind::Stuck { .. } | SupervisorEventKind::NeedsReset { .. } => None,
             _ => failure.cause.take(),
@@ -222,6 +223,7 @@ impl Server<'_> {
                 }
                 status(ServerStatus::Unhealthy { pid: 0, why })
             }
+            SupervisorEventKind::Idle { cause } => status(ServerStatus::Idle { pid: 0, cause }),
             // A crash would count against the restart policy, and could halt a rolling update.
             SupervisorEventKind::Exited { exit, restarts_in: Some(_), .. } if is_retry_requested => {
                 status(ServerStatus::Restarting { why: explain(exit) })
@@ -252,11 +254,11 @@ impl Server<'_> {
             }
             SupervisorEventKind::Stuck { step, why } => {
                 warn!(%server, %token, step = step.name(), why = why.public(), "server is dead, but releasing its resources failed");
-                status(ServerStatus::Stuck { step: step.name().to_owned(), why })
+                status(ServerStatus::Stuck { step: StuckStep::Hook(step), why })
             }
             SupervisorEventKind::NeedsReset { step, why } => {
-                warn!(%server, %token, step, why = why.public(), "cannot end the server; the machine may have to be reset");
-                status(ServerStatus::Stuck { step: step.to_owned(), why })
+                warn!(%server, %token, step = step.name(), why = why.public(), "cannot end the server; the machine may have to be reset");
+                status(ServerStatus::Stuck { step, why })
             }
             _ => return debug!(%server, "nothing to report"),
         };
