@@ -253,7 +253,7 @@ impl Api {
     /// Returns the name of the leader that this node knows of.
     pub(crate) fn leader_name(&self) -> Option<String> {
         // A node that has stood down still has the last report of its consensus core.
-        self.replica.leader().filter(|_| leaseward_raft::exclusion(&self.replica).is_none()).map(|(_, info)| info.name)
+        self.replica.leader().filter(|_| self.replica.exclusion().is_none()).map(|(_, info)| info.name)
     }
 }
 

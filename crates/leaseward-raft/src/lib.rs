@@ -41,7 +41,7 @@ pub use replica::restore::unfinished::{AWAITS_INIT, OldNode};
 pub use replica::stats::{bulk_bytes_sent, network_allowance, set_renewal_gap, set_unreachable};
 pub use replica::survivor::peers_of;
 pub use replica::unopened::refuse_peers;
-pub use replica::{Replica, Start, StartError, StartOptions, check_ready, exclusion, hosting_of};
+pub use replica::{Replica, Start, StartError, StartOptions};
 pub use runtime::BoxedFuture;
 pub use settings::{Settings, Timing};
 pub use storage::identity::Backend;

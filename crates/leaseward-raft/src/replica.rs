@@ -324,26 +324,26 @@ impl Replica {
     pub fn divergence(&self) -> Option<String> {
         self.parts.health.divergence()
     }
-}
 
-/// Checks that a node counts in its cluster, so that another one may be stopped. Cancel safe.
-///
-/// # Errors
-/// What it still waits for.
-pub fn check_ready(replica: &Replica) -> crate::BoxedFuture<'_, Result<(), NotReadyReason>> {
-    Box::pin(replica.parts.members.check_ready())
-}
+    /// Checks that this node counts in its cluster, so that another one may be stopped. Cancel safe.
+    ///
+    /// # Errors
+    /// What it still waits for.
+    pub fn check_ready(&self) -> crate::BoxedFuture<'_, Result<(), NotReadyReason>> {
+        Box::pin(self.parts.members.check_ready())
+    }
 
-/// Returns what runs a node.
-#[must_use]
-pub fn hosting_of(replica: &Replica) -> crate::hosting::Hosting {
-    replica.parts.node.settings().hosting()
-}
+    /// Returns what runs this node.
+    #[must_use]
+    pub fn hosting(&self) -> crate::hosting::Hosting {
+        self.parts.node.settings().hosting()
+    }
 
-/// Returns why a node is out of its cluster until an operator acts: it was removed, superseded or quarantined.
-#[must_use]
-pub fn exclusion(replica: &Replica) -> Option<String> {
-    replica.parts.health.exclusion()
+    /// Returns why this node is out of its cluster until an operator acts: it was removed, superseded or quarantined.
+    #[must_use]
+    pub fn exclusion(&self) -> Option<String> {
+        self.parts.health.exclusion()
+    }
 }
 
 #[cfg(test)]

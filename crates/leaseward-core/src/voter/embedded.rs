@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use leaseward_os::{spawn, spawn_on};
 use leaseward_raft::storage::sled_store::SledStore;
-use leaseward_raft::{BoxedFuture, DatabaseError, Hosting, Replica, Settings, Start, StartOptions, exclusion};
+use leaseward_raft::{BoxedFuture, DatabaseError, Hosting, Replica, Settings, Start, StartOptions};
 use leaseward_state::Code;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
@@ -340,7 +340,7 @@ async fn excluded(replica: &Replica) -> Error {
             return Error::Start { code: Code::Quarantined.into(), why };
         }
         sleep(EXCLUSION_CHECK_INTERVAL).await;
-        why = exclusion(replica);
+        why = replica.exclusion();
     }
 }
 

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use leaseward_core::internal::problems::Survey;
-use leaseward_raft::{NotReadyReason, check_ready};
+use leaseward_raft::NotReadyReason;
 use leaseward_state::server::is_serving;
 use leaseward_state::{Code, ServerName};
 use serde::Deserialize;
@@ -81,7 +81,7 @@ async fn check_serving(api: &Api) -> Result<(), &'static str> {
     let responsive = timeout_at(deadline, api.replica.responsive()).await;
     responsive.map_err(|_| "this node's log writer or apply loop makes no progress")?;
     match timeout_at(deadline, api.replica.read()).await {
-        Ok(Ok(_)) => check_ready(&api.replica).await.map_err(NotReadyReason::text),
+        Ok(Ok(_)) => api.replica.check_ready().await.map_err(NotReadyReason::text),
         _ => Err("this node cannot complete a linearizable read through the leader"),
     }
 }

@@ -68,7 +68,7 @@ impl Harness {
             if workloads.contains(&Workload::Readiness) {
                 let (replica, checker) = (replica.clone(), checker.clone());
                 tokio::spawn(async move {
-                    while leaseward_raft::check_ready(&replica).await.is_err() {
+                    while replica.check_ready().await.is_err() {
                         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
                     }
                     checker.count("ready nodes");

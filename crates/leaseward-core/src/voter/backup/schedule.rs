@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use leaseward_machine::internal::run_piped;
 use leaseward_os::Backoff;
+use leaseward_raft::Replica;
 use leaseward_raft::runtime::background::detached;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_raft::{Replica, hosting_of};
 use leaseward_state::machine::{BackupFile, BackupReport};
 use leaseward_state::tls::Authority;
 use leaseward_state::{Failure, Revision, State, UnixMillis};
@@ -92,7 +92,7 @@ impl BackupSchedule {
         let (stem, dir) = (format!("{}-{}-", replica.cluster_name(), replica.status().name), self.dir.clone());
         let Self { creates_dir, keep, max_bytes, free_bytes_min, .. } = self;
         let backup_dir =
-            BackupDir { dir, stem, creates_dir, keep, max_bytes, free_bytes_min, hosting: hosting_of(&replica) };
+            BackupDir { dir, stem, creates_dir, keep, max_bytes, free_bytes_min, hosting: replica.hosting() };
 
         let report = BackupReport {
             every_ms: self.is_enabled.then_some(self.every.as_millis() as u64),

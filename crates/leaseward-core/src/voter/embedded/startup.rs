@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::Tls;
-use leaseward_raft::{Hosting, NotReadyReason, Replica, Settings, Start, StartOptions, check_no_cluster, check_ready};
+use leaseward_raft::{Hosting, NotReadyReason, Replica, Settings, Start, StartOptions, check_no_cluster};
 use leaseward_state::Code;
 use leaseward_state::tls::TlsMode;
 use tokio::time::{Instant, sleep};
@@ -95,7 +95,7 @@ impl StartWait {
     pub(super) async fn run(self, replica: &Replica, started: &CancellationToken, settled: &CancellationToken) {
         let (began, mut has_warned) = (Instant::now(), false);
         while !started.is_cancelled() || !settled.is_cancelled() {
-            let readiness = check_ready(replica).await;
+            let readiness = replica.check_ready().await;
             match readiness {
                 Ok(()) => settled.cancel(),
                 Err(reason) if began.elapsed() >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) => {
