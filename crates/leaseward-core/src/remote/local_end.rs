@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use leaseward_os::{Backoff, spawn};
 use leaseward_raft::net::connector::Connector;
-use leaseward_raft::net::transport::{Duplex, Transport};
+use leaseward_raft::net::transport::Duplex;
 use leaseward_state::Failure;
 use leaseward_state::{Code, MachineName};
 use serde::{Deserialize, Serialize};
