@@ -125,7 +125,7 @@ impl StandaloneHook<'_> {
 
     async fn run_until(self, until: Option<watch::Receiver<BootInstant>>) -> Result<(), Failure> {
         let Self { step, hook, mut environment, log, record } = self;
-        let mut argv = hook.argv().to_vec();
+        let mut argv = hook.command.clone();
         argv.push(step.name().to_owned());
         environment.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());
         let program = Program {
@@ -138,10 +138,10 @@ impl StandaloneHook<'_> {
             log,
             record,
             guard: None,
-            user: hook.user().map(str::to_owned),
+            user: hook.user.clone(),
             env_file: None,
             reports_leftovers: true,
-            success_codes: hook.success_codes(),
+            success_codes: hook.success_codes.clone(),
         };
         program.run(until).await.map_err(|failed| failed.why)
     }

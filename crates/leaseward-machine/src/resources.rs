@@ -343,7 +343,7 @@ impl ServerResources {
     /// Runs the hook of a step; returns whether there is one.
     async fn hook_if_any(&self, step: HookStep, until: Option<&DeadlineWatch>) -> Result<bool, StepFailure> {
         let Some(hook) = self.hook(step) else { return Ok(false) };
-        let mut argv = hook.argv().to_vec();
+        let mut argv = hook.command.clone();
         argv.push(step.name().to_owned());
 
         let changes_mounts = matches!(step, HookStep::Mount | HookStep::Unmount);
@@ -359,8 +359,8 @@ impl ServerResources {
             directory,
             environment: self.environment(step, until),
             timeout: Duration::from_millis(hook.timeout_ms),
-            success_codes: hook.success_codes(),
-            user: hook.user().map(str::to_owned),
+            success_codes: hook.success_codes.clone(),
+            user: hook.user.clone(),
             env_file: self.spec.options().env_file.filter(|_| reads_file).map(|path| (path, self.spec.user.clone())),
             reports_leftovers: true,
             ..self.builtin(step, argv, until)
@@ -493,7 +493,7 @@ async fn end_unit(record: Option<&Record>) -> Result<(), StepFailure> {
 /// Rejects resources that can never be set up as the spec describes them.
 pub(crate) fn check(spec: &ServerSpec) -> Result<(), String> {
     for (step, hook) in &spec.hooks {
-        if hook.argv().first().is_none_or(String::is_empty) {
+        if hook.command.first().is_none_or(String::is_empty) {
             return Err(format!("the command of hook {} is empty", step.name()));
         }
     }
@@ -510,7 +510,7 @@ pub(crate) fn check(spec: &ServerSpec) -> Result<(), String> {
     if spec.state_file.as_deref().is_some_and(|path| !absolute(path)) {
         return Err("`state_file` must be an absolute path".to_owned());
     }
-    let hooks = spec.hooks.values().flat_map(|hook| &hook.command);
+    let hooks = spec.hooks.values().flat_map(|hook| hook.command.iter().chain(&hook.user));
     let mounts = spec.mounts.iter().flat_map(|mount| [&mount.device, &mount.at, &mount.fs_type]);
     let options = spec.mounts.iter().flat_map(|mount| &mount.options);
     if hooks.chain(mounts).chain(options).chain(&spec.state_file).any(|text| text.contains('\0')) {

@@ -164,7 +164,7 @@ fn parts_of_commands() {
         FenceProof::Operator(_), FenceProof::Hook(_));
     check_enum!("exit", vec![Exit::Code(1), Exit::Signal(9), Exit::Unseen], Exit:
         Exit::Code(_), Exit::Signal(_), Exit::Unseen);
-    check_enum!("probe", samples::probes(), Probe: Probe::Process, Probe::Tcp(_), Probe::Http(_), Probe::Command(_));
+    check_enum!("probe", samples::probes(), Probe: Probe::Process, Probe::Tcp(_), Probe::Http(_), Probe::Command { .. });
     use FenceLevel::{F0, F1, F2, F3, F4, F5};
     check_enum!("fence_level", vec![F0, F1, F2, F3, F4, F5], FenceLevel: F0, F1, F2, F3, F4, F5);
     use Cause::{

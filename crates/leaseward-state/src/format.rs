@@ -9,8 +9,16 @@
 
 mod bad_version;
 mod failure;
+mod hook;
 mod kv_error;
+mod probe;
 mod reply;
+mod spelling;
 mod status;
+mod storable;
 mod stored_arguments;
+mod stored_as;
 pub(crate) mod withheld;
+
+pub use spelling::Spelling;
+pub use storable::check_storable;

@@ -4,5 +4,4 @@
 
 mod config_hook;
 mod markers;
-mod server_hook;
 mod server_options;

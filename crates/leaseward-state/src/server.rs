@@ -29,6 +29,7 @@ pub(crate) mod command;
 pub(crate) mod delegation;
 pub(crate) mod durations;
 pub(crate) mod held_mounts;
+mod hook;
 pub(crate) mod instance;
 pub(crate) mod kind;
 pub(crate) mod marks;
@@ -59,6 +60,7 @@ use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
 pub use delegation::{delegate, escape_warning, unit_delegate};
 pub use durations::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
 pub use held_mounts::query::{MountPin, failed_move, held_on, mount_pin};
+pub use hook::Hook;
 pub use instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name};
 pub use kind::{CheckContext, OcfResource, Reload, ServerKind, ServerOptions};
 pub use marks::{HeldMounts, ServerCommand};
@@ -70,7 +72,7 @@ pub use retry::Retrying;
 pub use retry::query::{failure_budget, failure_of, has_failure_limit, is_retried, retrying};
 pub use signal::SignalName;
 pub use spec::{
-    Announce, Failback, FloatingAddress, HealthCheck, Hook, HookStep, InheritedTimeouts, ManagerKind, Mount, Probe,
+    Announce, Failback, FloatingAddress, HealthCheck, HookStep, InheritedTimeouts, ManagerKind, Mount, Probe,
     ResourceLimits, RestartPolicy, ServerExtension, ServerSpec,
 };
 pub use status::{IdleCause, ServerStatus, StuckStep};

@@ -4,11 +4,11 @@ use std::fmt::{Debug, Display};
 use std::path::{Component, Path};
 use std::str::FromStr;
 
+use leaseward_raft::codec;
 use leaseward_state::Failure;
 use leaseward_state::access::Role;
 use leaseward_state::config::Digest;
-use leaseward_state::config::hook::HookAction;
-use leaseward_state::server::{CheckContext, Hook, SignalName};
+use leaseward_state::server::{Hook, SignalName};
 use leaseward_state::service::Position;
 use leaseward_state::tls::MachineRole;
 use leaseward_state::{Code, LeaseName, MachineName, ServiceName, TimerName, value};
@@ -84,27 +84,20 @@ fn addresses(text: &str) -> bool {
     round_trip(text, |text| value::listen(text, value::API_PORT).ok(), ToString::to_string) || !peers.is_empty()
 }
 
-/// Reads each line as one word of a stored command.
+/// Reads each line as one word of a stored hook, and writes the hook again.
 fn hooks(text: &str) -> bool {
-    let hook = Hook { command: text.lines().map(str::to_owned).collect(), timeout_ms: 1 };
-    let action = HookAction::read(&hook.command);
-    let programs = [hook.argv(), action.argv.as_slice(), CheckContext::split(&hook.command).1];
-    assert!(programs.iter().all(|argv| hook.command.ends_with(argv)));
-    let changed = hook.clone().with_user("app").with_success_codes(&[7]);
-    assert_eq!((changed.user(), changed.success_codes(), changed.argv()), (Some("app"), Some(vec![7]), hook.argv()));
-    programs.iter().any(|argv| argv.len() < hook.command.len())
+    let stored = (text.lines().map(str::to_owned).collect::<Vec<_>>(), 1_u64);
+    let bytes = codec::encode(&stored);
+    let hook: Hook = codec::decode("hook", &bytes).expect("any words are a hook");
+    assert!(stored.0.ends_with(&hook.command));
+    assert_eq!(codec::encode(&hook), bytes);
+    hook.command.len() < stored.0.len()
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let argv = vec!["true".to_owned()];
-    let mut action = HookAction::read(&argv);
-    (action.server, action.signal, action.restart) = ("web".parse().ok(), "HUP".parse().ok(), true);
-    let built = [
-        action.stored().join("\n"),
-        CheckContext::Host.prefix(&argv).join("\n"),
-        Hook { command: argv, timeout_ms: 1 }.with_user("app").with_success_codes(&[0, 7]).command.join("\n"),
-        Failure::coded(Code::Unavailable, "no leader").to_string(),
-        Digest([0xab; 32]).to_string(),
-    ];
+    let hook = Hook { user: Some("app".into()), success_codes: Some(vec![0, 7]), ..Hook::new(vec!["true".into()], 1) };
+    let (words, _): (Vec<String>, u64) = codec::decode("hook", &codec::encode(&hook)).expect("a stored hook");
+    let built =
+        [words.join("\n"), Failure::coded(Code::Unavailable, "no leader").to_string(), Digest([0xab; 32]).to_string()];
     SEEDS.iter().copied().map(Vec::from).chain(built.map(String::into_bytes)).collect()
 }

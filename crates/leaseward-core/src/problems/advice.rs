@@ -184,7 +184,7 @@ mod tests {
         let mut spec = ServerSpec::new(["app"]);
         assert_eq!(check_timeout_warning("web", &spec), None);
         for (timeout_ms, warns) in [(0, true), (100, false)] {
-            let probe = Probe::Command(vec!["true".into()]);
+            let probe = Probe::Command { command: vec!["true".into()], context: None };
             spec.check = Some(HealthCheck { probe, interval_ms: 1_000, timeout_ms, misses: 3 });
             assert_eq!(check_timeout_warning("web", &spec).is_some(), warns);
         }

@@ -37,8 +37,8 @@ struct HookUsers {
     machines: BTreeMap<MachineName, String>,
 }
 
-/// By a hook's command and a machine: until when the result of its check counts, and that result.
-type Results = BTreeMap<(Vec<String>, MachineName), (Instant, Result<(), Failure>)>;
+/// By a hook's command, its user and a machine: until when the result of its check counts, and that result.
+type Results = BTreeMap<(Vec<String>, Option<String>, MachineName), (Instant, Result<(), Failure>)>;
 
 /// Keeps `problems` current until the node stops. The checks' output goes to `dir`. Cancel safe.
 pub(super) async fn run(replica: &Replica, dir: &Path, problems: &watch::Sender<Vec<Problem>>) {
@@ -73,7 +73,7 @@ fn uses(state: &State, is_own_host: impl Fn(&str, &str) -> bool) -> Vec<HookUser
     for (name, server) in state.servers() {
         let Some(hook) = server.spec.hooks.get(&HookStep::Fence) else { continue };
         let new = || HookUsers { hook: hook.clone(), servers: Vec::new(), machines: BTreeMap::new() };
-        let uses = hooks.entry(&hook.command).or_insert_with(new);
+        let uses = hooks.entry((&hook.command, &hook.user)).or_insert_with(new);
         uses.servers.push(name.clone());
 
         let machines = state.machines().map(|(machine, record)| (machine, &record.profile.address));
@@ -87,7 +87,7 @@ fn uses(state: &State, is_own_host: impl Fn(&str, &str) -> bool) -> Vec<HookUser
 /// Returns the first fault of a hook.
 async fn check(uses: &HookUsers, dir: &Path, results: &mut Results) -> Result<(), String> {
     let hook = uses.hook.clone();
-    let inspect = spawn_blocking(move || (program::check("hook", hook.argv()), fence_check(&hook)));
+    let inspect = spawn_blocking(move || (program::check("hook", &hook.command), fence_check(&hook)));
     let (finding, check) = inspect.await.map_err(|error| error.to_string())?;
     if !finding.advice.is_empty() {
         return Err(format!("{}; {}", finding.fact, finding.advice));
@@ -95,7 +95,7 @@ async fn check(uses: &HookUsers, dir: &Path, results: &mut Results) -> Result<()
 
     let Some(check) = check else { return Ok(()) };
     for (machine, address) in &uses.machines {
-        let key = (check.command.clone(), machine.clone());
+        let key = (check.command.clone(), check.user.clone(), machine.clone());
         if !results.contains_key(&key) {
             let target = FenceTarget { server: &uses.servers[0], machine: machine.as_str(), address };
             let result = run_fence_check(target, &check, dir).await;

@@ -150,7 +150,7 @@ fn fence_hook_is_still_wanted_while_no_machine_fits() {
     let mut world = running(&[("a", "m1")]);
     world.server("a", |spec| {
         (spec.candidates, spec.grace_ms) = (machines(&["m1"]), Some(1_000));
-        spec.hooks.insert(HookStep::Fence, Hook { command: vec!["off".into()], timeout_ms: 1_000 });
+        spec.hooks.insert(HookStep::Fence, Hook::new(vec!["off".into()], 1_000));
     });
     world.close("m1");
     world.apply_plan();

@@ -219,7 +219,7 @@ fn on_volumes(is_grouped: bool) -> World {
     for (name, below) in [("lun", None), ("vg", Some("lun")), ("db", Some("vg"))] {
         world.server(name, |spec| {
             spec.candidates = machines(&["m1", "m2"]);
-            spec.hooks.insert(HookStep::PostStop, Hook { command: vec!["/deactivate".into()], timeout_ms: 1_000 });
+            spec.hooks.insert(HookStep::PostStop, Hook::new(vec!["/deactivate".into()], 1_000));
             relate(spec, below.as_slice(), below.filter(|_| is_grouped));
             if name == "db" {
                 with_mount(spec);

@@ -16,7 +16,7 @@ fn lose(world: &World, name: &str) -> Vec<Prediction> {
 }
 
 fn add_hook(spec: &mut ServerSpec) {
-    spec.hooks.insert(HookStep::Fence, Hook { command: vec!["/off".into()], timeout_ms: 60_000 });
+    spec.hooks.insert(HookStep::Fence, Hook::new(vec!["/off".into()], 60_000));
 }
 
 /// Runs `db` with a disk on m1.

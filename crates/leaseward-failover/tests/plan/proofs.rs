@@ -25,7 +25,7 @@ fn guest(spec: &mut ServerSpec) {
 }
 
 fn hook(spec: &mut ServerSpec, step: HookStep) {
-    spec.hooks.insert(step, Hook { command: vec!["/hook".into()], timeout_ms: 1_000 });
+    spec.hooks.insert(step, Hook::new(vec!["/hook".into()], 1_000));
 }
 
 /// Returns a world in which `db` runs on `m1`, with a `grace` of 30 s.
@@ -146,7 +146,7 @@ fn new_spec_does_not_excuse_the_lost_instance_of_the_old_one() {
 fn new_hooks_succeed_only_with_0_and_stored_ones_keep_their_codes() {
     let codes = |world: &World, step: HookStep| {
         let hook = &world.state.server(&server("db")).expect("it exists").spec.hooks[&step];
-        hook.success_codes().unwrap_or_else(|| step.unlisted_success_codes().to_vec())
+        hook.success_codes.clone().unwrap_or_else(|| step.unlisted_success_codes().to_vec())
     };
     let mut world = World::at_level(30);
     let steps = [HookStep::PreStart, HookStep::Fence, HookStep::PostStop];

@@ -433,7 +433,7 @@ fn disk_that_relies_on_a_fence_hook_waits_for_proof() {
     world.server("a", |spec| {
         spec.mounts =
             vec![Mount { device: "/dev/x".into(), at: "/srv".into(), fs_type: "ext4".into(), options: vec![] }];
-        spec.hooks.insert(HookStep::Fence, Hook { command: vec!["/bin/fence".into()], timeout_ms: 1_000 });
+        spec.hooks.insert(HookStep::Fence, Hook::new(vec!["/bin/fence".into()], 1_000));
     });
     world.apply_plan();
     world.close("m1");

@@ -150,7 +150,7 @@ fn with_disk(absent: &[&str], change: impl FnOnce(&mut World, &mut ServerSpec)) 
     let (mut world, mut spec) = (World::with_three_machines(), ServerSpec::new(["serve"]));
     spec.candidates = machines(&["m1", "m2", "m3"]);
     spec.mounts = vec![Mount { device: "/dev/a".into(), at: "/srv".into(), fs_type: "ext4".into(), options: vec![] }];
-    spec.hooks.insert(HookStep::Fence, Hook { command: vec!["/off".into()], timeout_ms: 1_000 });
+    spec.hooks.insert(HookStep::Fence, Hook::new(vec!["/off".into()], 1_000));
     change(&mut world, &mut spec);
     world.server("db", |stored| *stored = spec);
     for name in ["m1", "m2", "m3"] {
@@ -179,7 +179,7 @@ fn standby_without_the_disk_is_avoided_and_does_not_count() {
 #[test]
 fn device_may_be_absent_if_a_hook_or_a_prerequisite_can_create_it() {
     let hooked = with_disk(&["m2", "m3"], |_, spec| {
-        spec.hooks.insert(HookStep::Mount, Hook { command: vec!["/attach".into()], timeout_ms: 1_000 });
+        spec.hooks.insert(HookStep::Mount, Hook::new(vec!["/attach".into()], 1_000));
     });
     assert_eq!(missing(&hooked), "");
 

@@ -35,7 +35,7 @@ mod tests {
     #[test]
     fn start_hooks_are_checked() {
         let mut spec = ServerSpec::new(["app"]);
-        spec.hooks.insert(HookStep::PreStart, Hook { command: vec!["/bin/systemctl".into()], timeout_ms: 1 });
+        spec.hooks.insert(HookStep::PreStart, Hook::new(vec!["/bin/systemctl".into()], 1));
         assert!(fence_warning("web", &spec).unwrap().starts_with("`hooks.pre_start`"));
     }
 
@@ -43,7 +43,7 @@ mod tests {
     fn grace_alone_gets_a_warning_for_a_disk() {
         let mut spec = ServerSpec { grace_ms: Some(30_000), ..ServerSpec::new(["app"]) };
         assert_eq!(fence_warning("db", &spec), None);
-        spec.hooks.insert(HookStep::Mount, Hook { command: vec!["/attach".into()], timeout_ms: 1 });
+        spec.hooks.insert(HookStep::Mount, Hook::new(vec!["/attach".into()], 1));
         assert!(fence_warning("db", &spec).unwrap().starts_with("`grace` does not let"));
         assert_eq!(fence_warning("db", &ServerSpec { requires_fence: FenceLevel::F4, ..spec }), None);
     }

@@ -11,7 +11,7 @@ const INTERPRETERS: &str = "sh bash dash ash ksh zsh fish su runuser flock ssh p
 #[must_use]
 pub fn variable_warning(server: &str, spec: &ServerSpec) -> Option<String> {
     let own = [("command".to_owned(), &spec.command[..]), ("stop".to_owned(), &spec.stop_command[..])];
-    let hooks = spec.hooks.iter().map(|(step, hook)| (format!("hooks.{}", step.name()), hook.argv()));
+    let hooks = spec.hooks.iter().map(|(step, hook)| (format!("hooks.{}", step.name()), hook.command.as_slice()));
     let (key, variable) = own.into_iter().chain(hooks).find_map(|(key, argv)| Some((key, unexpanded(argv)?)))?;
     Some(format!(
         "`{key}` of server {server} contains ${variable}, which the program gets literally, because no shell runs it; \
@@ -77,7 +77,7 @@ mod tests {
         let mut spec = ServerSpec::new(["app"]);
         assert_eq!(variable_warning("web", &spec), None);
         let command = vec!["/bin/kill".to_owned(), "$MAINPID".to_owned()];
-        spec.hooks.insert(HookStep::PreStop, Hook { command: command.clone(), timeout_ms: 1 });
+        spec.hooks.insert(HookStep::PreStop, Hook::new(command.clone(), 1));
         assert!(
             variable_warning("web", &spec).unwrap().starts_with("`hooks.pre_stop` of server web contains $MAINPID")
         );

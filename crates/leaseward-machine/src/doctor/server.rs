@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use leaseward_os::{Account, find_user};
-use leaseward_state::server::{CheckContext, FenceLevel, FloatingAddress, HookStep, Mount, Probe, Reload, ServerSpec};
+use leaseward_state::server::{FenceLevel, FloatingAddress, HookStep, Mount, Probe, Reload, ServerSpec};
 use leaseward_state::text::without_credentials;
 use leaseward_state::unit::is_exclusive_disk;
 use nix::unistd::User;
@@ -116,7 +116,7 @@ fn programs(spec: &ServerSpec, user: Option<&User>) -> Vec<Finding> {
         // The hook may create the file.
         let state = if spec.hooks.contains_key(&HookStep::PreStart) { State::Warning } else { State::Failed };
         let steps = [HookStep::PreStart, HookStep::PostStart, HookStep::PreStop, HookStep::PostStop];
-        let has_other_user = |step| spec.hooks.get(step).is_some_and(|hook| hook.user() != spec.user.as_deref());
+        let has_other_user = |step| spec.hooks.get(step).is_some_and(|hook| hook.user != spec.user);
         findings.push(match env_file::read(Some(&path), &Account::lookup(spec.user.as_deref()).unwrap_or_default()) {
             Ok(EnvFile { writable: Some(writable), .. }) if steps.iter().any(has_other_user) => bad(
                 "env file",
@@ -146,15 +146,15 @@ fn programs(spec: &ServerSpec, user: Option<&User>) -> Vec<Finding> {
     if !spec.stop_command.is_empty() {
         findings.push(lookup.check("command", &spec.stop_command).about("stop command"));
     }
-    if let Some(Probe::Command(argv)) = spec.check.as_ref().map(|check| &check.probe) {
-        findings.push(lookup.check("command", CheckContext::split(argv).1).about("health check"));
+    if let Some(Probe::Command { command, .. }) = spec.check.as_ref().map(|check| &check.probe) {
+        findings.push(lookup.check("command", command).about("health check"));
     }
 
     for (step, hook) in spec.hooks.iter().filter(|(step, _)| **step != HookStep::Fence) {
-        let user = hook.user().and_then(|name| self::user(name, &mut findings));
+        let user = hook.user.as_deref().and_then(|name| self::user(name, &mut findings));
         let is_mounted = !matches!(step, HookStep::Prepare | HookStep::Mount | HookStep::Unmount);
         let lookup = Lookup { mounts: if is_mounted { lookup.mounts } else { &[] }, user: user.as_ref(), ..lookup };
-        findings.push(lookup.check("hook", hook.argv()).about(step.name()));
+        findings.push(lookup.check("hook", &hook.command).about(step.name()));
     }
     findings
 }

@@ -74,12 +74,12 @@ pub async fn run_fence_until(
 /// user and timeout. Blocks on the file system.
 #[must_use]
 pub fn fence_check(hook: &Hook) -> Option<Hook> {
-    let mut command = hook.argv().to_vec();
+    let mut command = hook.command.clone();
     command.first_mut()?.push_str(".check");
     // A dangling link counts, so that its failure is reported.
     Path::new(&command[0]).symlink_metadata().ok()?;
-    let check = Hook { command, timeout_ms: hook.timeout_ms }.with_success_codes(&Hook::DEFAULT_SUCCESS_CODES);
-    Some(hook.user().into_iter().fold(check, Hook::with_user))
+    let (user, success_codes) = (hook.user.clone(), Some(Hook::DEFAULT_SUCCESS_CODES.to_vec()));
+    Some(Hook { user, success_codes, ..Hook::new(command, hook.timeout_ms) })
 }
 
 /// Runs a [`fence_check`]. Its output is kept in `dir`, as `<server>.check`.

@@ -68,7 +68,7 @@ mod tests {
         ] {
             let spec = |command: &str, programs: &str| {
                 let hooks = steps.into_iter().zip(programs.chars()).filter(|(_, program)| *program != '-');
-                let hooks = hooks.map(|(step, program)| (step, Hook { command: vec![program.into()], timeout_ms: 1 }));
+                let hooks = hooks.map(|(step, program)| (step, Hook::new(vec![program.into()], 1)));
                 ServerSpec { hooks: hooks.collect(), directory: Some(command.into()), ..ServerSpec::new([command]) }
             };
             let stuck = StepFailure::new(steps[1], HookOutcome::Transient, "");

@@ -157,13 +157,10 @@ impl Prober {
                 within(limit, connect).await
             }
             Probe::Http(url) => within(limit, get(url)).await,
-            Probe::Command(command) => {
-                let (named, argv) = CheckContext::split(command);
-                match named.or(self.context) {
-                    Some(context) => self.command(context, argv, limit).await,
-                    None => self.choose_context(argv, limit).await,
-                }
-            }
+            Probe::Command { command, context } => match context.or(self.context) {
+                Some(context) => self.command(context, command, limit).await,
+                None => self.choose_context(command, limit).await,
+            },
         }
     }
 
@@ -232,8 +229,8 @@ pub(crate) fn check(probe: &Probe) -> Result<(), String> {
             _ => Err(format!("check.tcp `{address}` is not host:port")),
         },
         Probe::Http(url) => split_url(url).map(|_| ()),
-        Probe::Command(command) if command.is_empty() => Err("check.command is empty".to_owned()),
-        Probe::Command(_) => Ok(()),
+        Probe::Command { command, .. } if command.is_empty() => Err("check.command is empty".to_owned()),
+        Probe::Command { .. } => Ok(()),
     }
 }
 

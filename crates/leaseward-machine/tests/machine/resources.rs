@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leaseward_machine::hook::fence::{FenceTarget, run_fence_until};
 use leaseward_machine::{BootInstant, Error, HookOutcome, StartOrder, StopMode, SupervisorEventKind};
-use leaseward_state::server::{Announce, Exit, FloatingAddress, HookStep, RestartPolicy};
+use leaseward_state::server::{Announce, Exit, FloatingAddress, Hook, HookStep, RestartPolicy};
 use leaseward_test_support::left_out;
 use leaseward_test_support::wait::until;
 use tokio::time::timeout;
@@ -374,7 +374,7 @@ async fn only_listed_exit_codes_prove_a_fence() {
     ];
     for (exit, codes, proves) in cases {
         let plain = hook(&format!("exit {exit}"), WAIT_MAX_MS);
-        let fence = codes.map_or(plain.clone(), |codes| plain.with_success_codes(codes));
+        let fence = Hook { success_codes: codes.map(<[u8]>::to_vec), ..plain };
         let target = FenceTarget { server: &server_name(), machine: "m1", address: "" };
         let outcome = run_fence_until(target, TOKEN, &fence, dir.path(), std::future::pending()).await;
         assert_eq!(outcome.is_ok(), proves, "exit {exit} with {codes:?}");
@@ -399,7 +399,7 @@ async fn cancelled_fence_hook_proves_nothing_and_leaves_no_process() {
 async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
     let fixture = Fixture::new(None);
     let mut spec = shell("exec sleep 60");
-    spec.hooks.insert(HookStep::PostStop, hook("exit 4", WAIT_MAX_MS).with_success_codes(&[0]));
+    spec.hooks.insert(HookStep::PostStop, Hook { success_codes: Some(vec![0]), ..hook("exit 4", WAIT_MAX_MS) });
     let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(spec)).await.unwrap();
     event_summaries(&mut events, "ready").await;
@@ -431,7 +431,7 @@ async fn reopening_standard_output_keeps_the_log() {
     let mut spec = shell(&format!("{}; exec sleep 60", print("server")));
     spec.user = is_root().then(|| "nobody".to_owned());
     let before = hook(&print("hook"), 20_000);
-    spec.hooks.insert(HookStep::PreStart, if is_root() { before.with_user("nobody") } else { before });
+    spec.hooks.insert(HookStep::PreStart, Hook { user: spec.user.clone(), ..before });
     let (supervisor, _, _events) = supervise(&fixture).await;
     supervisor.start(order(spec)).await.unwrap();
     log_line(&supervisor, "server 3").await;

@@ -154,7 +154,7 @@ async fn tcp_and_hanging_command_checks_are_evaluated() {
     let mut hanging = shell("exec sleep 60");
     hanging.start_timeout_ms = 1;
     hanging.restart.in_place = 0;
-    let probe = Probe::Command(["sh", "-c", &script].map(str::to_owned).to_vec());
+    let probe = Probe::Command { command: ["sh", "-c", &script].map(str::to_owned).to_vec(), context: None };
     hanging.check = Some(HealthCheck { probe, interval_ms: 10, timeout_ms: 3_000, misses: 1 });
     let started = supervisor.start(order(hanging)).await.unwrap();
     assert!(started.attempt >= 1);

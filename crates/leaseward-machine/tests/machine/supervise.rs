@@ -136,7 +136,7 @@ async fn spec_change_that_needs_no_restart_applies_at_once() {
     let marker = fixture.path().join("hook-output");
     spec.hooks.insert(HookStep::PostStop, hook(&format!("echo fixed > {}", marker.display()), WAIT_MAX_MS));
     // This check always fails, which shows that it is in force.
-    let probe = Probe::Command(vec!["false".to_owned()]);
+    let probe = Probe::Command { command: vec!["false".to_owned()], context: None };
     let failing = HealthCheck { probe, interval_ms: 10, timeout_ms: 1_000, misses: 1 };
     spec.start_timeout_ms = 50;
     spec.check = Some(failing);

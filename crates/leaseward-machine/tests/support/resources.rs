@@ -50,7 +50,7 @@ pub(crate) fn tmpfs(device: &str, at: &str) -> Mount {
 
 /// A shell script; `$1` is the step.
 pub(crate) fn hook(script: &str, timeout_ms: u64) -> Hook {
-    Hook { command: ["sh", "-c", script, "hook"].map(str::to_owned).to_vec(), timeout_ms }
+    Hook::new(["sh", "-c", script, "hook"].map(str::to_owned).to_vec(), timeout_ms)
 }
 
 /// Adds a script at each of these steps.

@@ -34,7 +34,7 @@ pub(crate) fn spec() -> ServerSpec {
             fs_type: "ext4".into(),
             options: vec!["ro".into()],
         }],
-        hooks: BTreeMap::from([(HookStep::PreStart, Hook { command: vec!["/bin/true".into()], timeout_ms: 6 })]),
+        hooks: BTreeMap::from([(HookStep::PreStart, Hook::new(vec!["/bin/true".into()], 6))]),
         limits: ResourceLimits { memory_bytes: Some(7), cpu_percent: Some(8), processes: Some(9) },
         state_file: Some("/run/web.state".into()),
         labels: single_entry("disk", "ssd"),
@@ -96,7 +96,12 @@ pub(crate) fn fence_proofs() -> Vec<FenceProof> {
 }
 
 pub(crate) fn probes() -> Vec<Probe> {
-    vec![Probe::Process, Probe::Tcp("t".into()), Probe::Http("h".into()), Probe::Command(vec!["c".into()])]
+    vec![
+        Probe::Process,
+        Probe::Tcp("t".into()),
+        Probe::Http("h".into()),
+        Probe::Command { command: vec!["c".into()], context: None },
+    ]
 }
 
 pub(crate) fn placements() -> Vec<Placement> {

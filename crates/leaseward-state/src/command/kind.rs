@@ -166,7 +166,7 @@ impl Command {
             Self::ReportNetwork { .. } => SERVER_OPTIONS,
             Self::Service(_) => TIMERS_AND_SERVICES,
             Self::PutServer { spec, .. } if spec.has_options() => SERVER_OPTIONS,
-            Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {
+            Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes.is_some()) => {
                 HOOK_SUCCESS_CODES
             }
             Self::PutSet { spec, .. } if Links::of(&spec.ignore) == Links::Any => ANY_LINKS,

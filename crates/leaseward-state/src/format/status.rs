@@ -1,8 +1,9 @@
 //! The stored form of [`ServerStatus`]. An idle server is stored as unhealthy with a fixed reason, and the step of a
 //! stuck one by its name.
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
+use super::stored_as::stored_as;
 use crate::server::{HookStep, IdleCause, ServerStatus, StuckStep};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -85,17 +86,7 @@ fn lower(status: &ServerStatus) -> Stored {
     }
 }
 
-impl Serialize for ServerStatus {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        lower(self).serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for ServerStatus {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Stored::deserialize(deserializer).map(lift)
-    }
-}
+stored_as!(ServerStatus => Stored);
 
 #[cfg(test)]
 mod tests {

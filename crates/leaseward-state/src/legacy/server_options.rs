@@ -61,7 +61,7 @@ impl ServerSpec {
     /// Returns whether the spec uses anything that came with [`crate::feature::SERVER_OPTIONS`].
     #[must_use]
     pub fn has_options(&self) -> bool {
-        self.environment.contains_key(ServerOptions::KEY) || self.hooks.values().any(|hook| hook.user().is_some())
+        self.environment.contains_key(ServerOptions::KEY) || self.hooks.values().any(|hook| hook.user.is_some())
     }
 }
 

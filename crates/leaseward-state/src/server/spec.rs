@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::FenceLevel;
+use super::hook::Hook;
 use crate::doc::document;
 use crate::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use crate::name::{MachineName, ServerName};
@@ -107,6 +108,17 @@ impl ServerSpec {
             manager: ManagerKind::Agent,
             needs_sets: Vec::new(),
         }
+    }
+
+    /// Returns the spec with the default success codes in each hook that lists none, unless `stored` has that hook.
+    pub(crate) fn with_listed_codes(&self, stored: Option<&Self>) -> Self {
+        let mut spec = self.clone();
+        for (step, hook) in &mut spec.hooks {
+            if hook.success_codes.is_none() && stored.and_then(|stored| stored.hooks.get(step)) != Some(hook) {
+                hook.success_codes = Some(Hook::DEFAULT_SUCCESS_CODES.to_vec());
+            }
+        }
+        spec
     }
 
     /// Returns whether a process started for `self` is also the right one for `other`.
@@ -239,21 +251,19 @@ impl HookStep {
         }
     }
 
+    /// Returns the success codes of a stored hook that lists none. Such a hook predates feature level 31, when 4 meant
+    /// "already done". That proves no death, because wget and others use 4 for a failure.
+    #[must_use]
+    pub fn unlisted_success_codes(self) -> &'static [u8] {
+        if self == Self::Fence { &Hook::DEFAULT_SUCCESS_CODES } else { &[0, 4] }
+    }
+
     /// Returns whether the step is part of stopping. Its failure must never lead to a start elsewhere without proof
     /// that the local instance is dead.
     #[must_use]
     pub fn is_stop_side(self) -> bool {
         matches!(self, Self::PreStop | Self::PostStop | Self::AddressDel | Self::Unmount)
     }
-}
-
-/// An operator's program that runs at a lifecycle step.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hook {
-    /// The command line as it is stored: [`Hook::success_codes`] and [`Hook::user`], if any, and [`Hook::argv`].
-    pub command: Vec<String>,
-    /// The time after which the hook's process tree is killed, in milliseconds.
-    pub timeout_ms: u64,
 }
 
 /// A server's resource limits, enforced by its own cgroup.
@@ -291,7 +301,7 @@ pub struct HealthCheck {
 }
 
 /// The condition that a health check tests.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Probe {
     /// The process is alive.
     Process,
@@ -299,8 +309,13 @@ pub enum Probe {
     Tcp(String),
     /// An HTTP GET of this URL answers 2xx or 3xx.
     Http(String),
-    /// This command exits with 0.
-    Command(Vec<String>),
+    /// A command exits with 0.
+    Command {
+        /// The program and its arguments.
+        command: Vec<String>,
+        /// Where it runs. The agent chooses if there is none.
+        context: Option<CheckContext>,
+    },
 }
 
 /// How a server is restarted after a crash.

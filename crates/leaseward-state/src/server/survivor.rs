@@ -51,7 +51,7 @@ impl ServerSpec {
     /// Returns what outlives the server's processes. Of several, it returns the one that is hardest to end.
     #[must_use]
     pub fn survivor(&self) -> Option<Survivor> {
-        let hook = |step| self.hooks.get(&step).map_or(&[][..], Hook::argv);
+        let hook = |step| self.hooks.get(&step).map_or(&[][..], |hook| &hook.command);
         let delegates = [
             ("command", delegate(&self.command)),
             ("stop", delegate(&self.stop_command)),
@@ -116,7 +116,7 @@ fn needs_proof(mount: &Mount) -> bool {
 }
 
 fn ocf_agent(hook: &Hook) -> Option<&String> {
-    let [program, agent, ..] = hook.argv() else { return None };
+    let [program, agent, ..] = hook.command.as_slice() else { return None };
     (program.rsplit('/').next() == Some(OCF_HOOK)).then_some(agent)
 }
 
@@ -134,8 +134,8 @@ mod tests {
     }
 
     fn hooked(step: HookStep, line: &str) -> ServerSpec {
-        let hook = Hook { command: line.split(' ').map(str::to_owned).collect(), timeout_ms: 1 };
-        ServerSpec { hooks: [(step, hook.with_success_codes(&[0]))].into(), ..ServerSpec::new(["db"]) }
+        let hook = Hook::new(line.split(' ').map(str::to_owned).collect(), 1);
+        ServerSpec { hooks: [(step, hook)].into(), ..ServerSpec::new(["db"]) }
     }
 
     #[test]

@@ -64,7 +64,7 @@ fn lowering_voters_max_lowers_voters_min() {
 
 #[test]
 fn success_codes_are_refused_while_a_leader_could_ignore_them() {
-    let hook = Hook { command: vec!["/bin/true".into()], timeout_ms: 1 }.with_success_codes(&[0]);
+    let hook = Hook { success_codes: Some(vec![0]), ..Hook::new(vec!["/bin/true".into()], 1) };
     let put = put_server(ServerSpec { hooks: [(HookStep::Fence, hook)].into(), ..ServerSpec::new(["db"]) });
     assert_eq!(
         apply(&mut through_levels(&[15]), put.clone()),

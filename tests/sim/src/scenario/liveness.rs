@@ -117,7 +117,7 @@ pub(super) fn define(harness: &mut Harness, definitions: Vec<Definition>) {
         if it.has_disk {
             let (device, at) = (format!("/dev/{own}"), format!("/{own}"));
             spec.mounts.push(Mount { device, at, fs_type: "ext4".into(), options: Vec::new() });
-            spec.hooks.insert(HookStep::Fence, Hook { command: vec!["/fence".into()], timeout_ms: HOOK_TIMEOUT_MS });
+            spec.hooks.insert(HookStep::Fence, Hook::new(vec!["/fence".into()], HOOK_TIMEOUT_MS));
         }
         if it.has_disk || it.written.is_some() {
             harness.checker.site(|site| site.disk_servers.insert(own.clone()));

@@ -13,13 +13,13 @@ use super::run_with_timeout;
 
 /// Checks the hook's program within `limit`, and runs the hook's own check for each machine, given with its address.
 pub(super) async fn check(server: &str, hook: Hook, machines: Vec<(&str, &str)>, limit: Duration) -> Vec<Finding> {
-    let argv = hook.argv().to_vec();
+    let argv = hook.command.clone();
     let mut findings = run_with_timeout(limit, move || vec![program::check("hook", &argv).about("fence")]).await;
     if findings.iter().any(|finding| finding.state == State::Failed) {
         return findings;
     }
     let (Some(check), Ok(server)) = (fence_check(&hook), ServerName::new(server)) else { return findings };
-    if hook.argv().iter().any(|argument| argument == HIDDEN) {
+    if hook.command.iter().any(|argument| argument == HIDDEN) {
         let fact = "fence: not tested, because the cluster hides its arguments from this caller";
         findings.push(bad(
             "hook",

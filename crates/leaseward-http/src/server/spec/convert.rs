@@ -267,10 +267,14 @@ impl CheckFile {
             }
         }
 
-        let probe = match (&self.address, &self.url, self.stored_command()) {
+        let context = self.context.as_ref().map(|context| match context {
+            ContextFile::Server => CheckContext::Server,
+            ContextFile::Host => CheckContext::Host,
+        });
+        let probe = match (&self.address, &self.url, self.command.clone()) {
             (Some(address), ..) => Probe::Tcp(address.clone()),
             (_, Some(url), _) => Probe::Http(url.clone()),
-            (.., Some(command)) => Probe::Command(command),
+            (.., Some(command)) => Probe::Command { command, context },
             _ => Probe::Process,
         };
         match &probe {
@@ -280,7 +284,7 @@ impl CheckFile {
             Probe::Http(url) if !url.starts_with("http://") => {
                 return Err(invalid("`check.url` must start with http://"));
             }
-            Probe::Command(command) if command.is_empty() => {
+            Probe::Command { command, .. } if command.is_empty() => {
                 return Err(invalid("`check.command` needs a program"));
             }
             _ => {}
@@ -298,30 +302,17 @@ impl CheckFile {
         })
     }
 
-    pub(crate) fn stored_command(&self) -> Option<Vec<String>> {
-        self.command.as_ref().map(|command| match self.context {
-            Some(ContextFile::Server) => CheckContext::Server.prefix(command),
-            Some(ContextFile::Host) => CheckContext::Host.prefix(command),
-            None => command.clone(),
-        })
-    }
-
-    /// Returns a check in which only `command` and `context` are set.
-    pub(crate) fn from_stored_command(command: Option<&[String]>) -> Self {
-        let (context, argv) = command.map(CheckContext::split).unzip();
-        let context = context.flatten().map(|context| match context {
-            CheckContext::Server => ContextFile::Server,
-            CheckContext::Host => ContextFile::Host,
-        });
-        Self { command: argv.map(<[String]>::to_vec), context, ..Self::default() }
-    }
-
     fn from_check(check: &HealthCheck) -> Self {
         let (kind, address, url, command) = match &check.probe {
             Probe::Process => (CheckKind::Process, None, None, None),
             Probe::Tcp(address) => (CheckKind::Tcp, Some(address.clone()), None, None),
             Probe::Http(url) => (CheckKind::Http, None, Some(url.clone()), None),
-            Probe::Command(command) => (CheckKind::Command, None, None, Some(command.as_slice())),
+            Probe::Command { command, .. } => (CheckKind::Command, None, None, Some(command.clone())),
+        };
+        let context = match check.probe {
+            Probe::Command { context: Some(CheckContext::Server), .. } => Some(ContextFile::Server),
+            Probe::Command { context: Some(CheckContext::Host), .. } => Some(ContextFile::Host),
+            _ => None,
         };
         Self {
             kind,
@@ -330,7 +321,8 @@ impl CheckFile {
             interval: Some(Duration::from_millis(check.interval_ms)),
             timeout: Some(Duration::from_millis(check.timeout_ms)),
             misses: Some(check.misses),
-            ..Self::from_stored_command(command)
+            command,
+            context,
         }
     }
 }

@@ -215,12 +215,11 @@ pub(super) fn to_hooks(
             return Err(Box::new(suggest::unknown_word("hook", name, &names)));
         };
 
-        let hook = file.to_hook();
         // A shell exits with 126 or more when the program could not run, or was killed.
-        if hook.success_codes().is_some_and(|codes| codes.is_empty() || codes.iter().any(|code| *code > 125)) {
+        if file.success_codes.as_ref().is_some_and(|codes| codes.is_empty() || codes.iter().any(|code| *code > 125)) {
             return Err(invalid(format!("`hooks.{name}.success_codes` needs exit codes from 0 to 125, such as [0]")));
         }
-        if hook.argv().first().is_none_or(|program| !program.starts_with('/')) {
+        if file.command.first().is_none_or(|program| !program.starts_with('/')) {
             return Err(invalid(format!("`hooks.{name}.command` must start with the absolute path of a program")));
         }
 
@@ -242,35 +241,21 @@ pub(super) fn to_hooks(
         }
 
         // The codes are always stored, because a hook that lists none has those of an earlier release.
-        let codes = file.success_codes.as_deref().unwrap_or(&Hook::DEFAULT_SUCCESS_CODES);
-        hooks.insert(step, Hook { timeout_ms, ..hook.with_success_codes(codes) });
+        let success_codes = Some(file.success_codes.clone().unwrap_or_else(|| Hook::DEFAULT_SUCCESS_CODES.to_vec()));
+        hooks.insert(
+            step,
+            Hook { user: file.user.clone(), success_codes, ..Hook::new(file.command.clone(), timeout_ms) },
+        );
     }
     Ok(hooks)
 }
 
-impl HookFile {
-    /// Returns the stored form without its timeout, whose default depends on the step.
-    pub(crate) fn to_hook(&self) -> Hook {
-        let hook = Hook { command: self.command.clone(), timeout_ms: 0 };
-        let hook = self.success_codes.as_deref().into_iter().fold(hook, Hook::with_success_codes);
-        self.user.as_deref().into_iter().fold(hook, Hook::with_user)
-    }
-
-    pub(crate) fn from_hook(hook: &Hook) -> Self {
-        Self {
-            command: hook.argv().to_vec(),
-            timeout: Some(Duration::from_millis(hook.timeout_ms)),
-            success_codes: hook.success_codes(),
-            user: hook.user().map(str::to_owned),
-        }
-    }
-}
-
 pub(super) fn from_hooks(hooks: &BTreeMap<HookStep, Hook>) -> BTreeMap<String, HookFile> {
-    let file = |step: HookStep, hook| {
-        let mut file = HookFile::from_hook(hook);
-        file.success_codes.get_or_insert_with(|| step.unlisted_success_codes().to_vec());
-        file
+    let file = |step: HookStep, hook: &Hook| HookFile {
+        command: hook.command.clone(),
+        timeout: Some(Duration::from_millis(hook.timeout_ms)),
+        success_codes: Some(hook.success_codes.clone().unwrap_or_else(|| step.unlisted_success_codes().to_vec())),
+        user: hook.user.clone(),
     };
     hooks.iter().map(|(step, hook)| (step.name().to_owned(), file(*step, hook))).collect()
 }

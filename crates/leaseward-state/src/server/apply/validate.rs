@@ -90,7 +90,7 @@ pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {
     }
     let texts = spec.command.iter().chain(&spec.stop_command).map(String::len).sum::<usize>()
         + spec.environment.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
-        + spec.hooks.values().flat_map(|hook| &hook.command).map(String::len).sum::<usize>()
+        + spec.hooks.values().map(crate::server::Hook::stored_len).sum::<usize>()
         + spec.mounts.iter().flat_map(|mount| &mount.options).map(String::len).sum::<usize>()
         + spec.labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
     if texts > SPEC_BYTES_MAX {
