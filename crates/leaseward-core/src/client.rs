@@ -230,7 +230,7 @@ impl Client {
         }
     }
 
-    async fn connection(&self) -> Result<Connection, CallError> {
+    pub(crate) async fn connection(&self) -> Result<Connection, CallError> {
         let closed = &self.shared.lifecycle.closed;
         if let Some(connection) = self.open_connection().filter(|_| !closed.is_cancelled()) {
             return Ok(connection);

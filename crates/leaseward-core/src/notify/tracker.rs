@@ -154,15 +154,14 @@ impl TrackedProblem {
                 if record.notification.expires != problem.expires {
                     return Some(Observation::Began(notification()));
                 }
-                (has_all_problems && problem.severity != Urgency::Info && (round.age_of)(at, revision) >= interval)
-                    .then(|| {
-                        let mut reminder = notification();
-                        reminder.revision = revision;
-                        Observation::Lasts(reminder)
-                    })
+                (problem.severity != Urgency::Info && (round.age_of)(at, revision) >= interval).then(|| {
+                    let mut reminder = notification();
+                    reminder.revision = revision;
+                    Observation::Lasts(reminder)
+                })
             }
             _ if has_lasted && is_new && problem.severity != Urgency::Info => Some(Observation::Began(notification())),
-            None if has_all_problems && (has_lasted || !problem.is_expected) => Some(Observation::Seen(notification())),
+            None if has_lasted || !problem.is_expected => Some(Observation::Seen(notification())),
             _ => None,
         }
     }

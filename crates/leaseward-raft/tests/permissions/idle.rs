@@ -8,7 +8,7 @@ use leaseward_raft::net::IdlePoll;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::wire::{AgentQueryKind, RpcRequest, RpcResponse};
 use leaseward_state::tls::TlsChange;
-use leaseward_state::{Code, MachineName};
+use leaseward_state::{Code, Command, MachineName};
 use tokio::time::timeout;
 
 use super::cluster::{Cluster, code};
@@ -52,6 +52,17 @@ async fn an_idle_poll_is_held_until_there_is_something_for_its_machine() {
     let query = cluster.replica.ask_self(RpcRequest::Told { machine: m1.clone(), about: AgentQueryKind::identify() });
     let response = held_until(&cluster, "m1", IdlePoll::Queries(m1.clone()), AGENT_QUERY_POLL + briefly, query).await;
     assert_matches!(response, RpcResponse::Question(Some(_)));
+
+    for (set, is_current_agent) in [("first", true), ("second", false)] {
+        let known = cluster.state().revision();
+        let poll =
+            if is_current_agent { IdlePoll::Machine(m1.clone(), known) } else { IdlePoll::View(m1.clone(), known) };
+        let put = Command::PutSet { set: set.parse().expect("a name"), spec: Box::default(), if_version: None };
+        match held_until(&cluster, "m1", poll, briefly, cluster.commit(put)).await {
+            RpcResponse::Polled(_) => assert!(is_current_agent),
+            other => assert_matches!((other, is_current_agent), (RpcResponse::View(_), false)),
+        }
+    }
 
     let renew = cluster.change(TlsChange::Renew(Some(m1.clone())));
     assert_eq!(held_until(&cluster, "m1", check_in(&cluster, "m1").await, briefly, renew).await, RpcResponse::Done);

@@ -1,7 +1,7 @@
 //! [`Form::Whole`]: all added chunks as one frame, compressed against all removed chunks, each in manifest order.
 //!
 //! Invariants:
-//! - The format is the one that earlier releases read and write.
+//! - Stored versions may have this format. Only tests encode it, to check the decoder.
 //! - All chunks are in memory at once, up to [`DELTA_PLAIN_BYTES_MAX`].
 
 use leaseward_state::config::Chunk;
