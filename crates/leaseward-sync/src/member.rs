@@ -59,23 +59,6 @@ use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOL
 use crate::member::template::{Facts, RendererProgram};
 use crate::origin::Origin;
 
-/// As [`Member::spawn_with_servers`], for a member whose templates can read the cluster.
-pub fn spawn_with_inputs(
-    config: MemberConfig,
-    wanted: watch::Receiver<Wanted>,
-    source: Arc<dyn Source>,
-    gate: Arc<dyn Gate>,
-    servers: Option<Arc<dyn Servers>>,
-    inputs: Arc<dyn InputSource>,
-    reports: mpsc::Sender<Report>,
-) -> Member {
-    let (stop, stopped) = oneshot::channel();
-    let memory_budget = Arc::new(MemoryBudget::default());
-    let servers = servers.unwrap_or_else(|| Arc::new(NoServers));
-    let running = run(config, wanted, (source, inputs), (gate, servers), reports, stopped, Arc::clone(&memory_budget));
-    Member { stop, task: leaseward_os::spawn(running), memory_budget }
-}
-
 /// The subdirectory of the state directory that holds each set's state.
 const SETS: &str = "sets";
 
@@ -370,6 +353,7 @@ pub struct Member {
 impl Member {
     /// Starts the loop on the current tokio runtime. The loop also ends when the sender of `wanted` is dropped.
     ///
+    /// `servers` are those that a set's `reload.server` can name, and `inputs` lets templates read the cluster.
     /// A full `reports` queue blocks the reporting set; a closed one is ignored.
     ///
     /// # Panics
@@ -379,24 +363,17 @@ impl Member {
         wanted: watch::Receiver<Wanted>,
         source: Arc<dyn Source>,
         gate: Arc<dyn Gate>,
+        servers: Option<Arc<dyn Servers>>,
+        inputs: Option<Arc<dyn InputSource>>,
         reports: mpsc::Sender<Report>,
     ) -> Self {
-        Self::spawn_with_servers(config, wanted, source, gate, Arc::new(NoServers), reports)
-    }
-
-    /// As [`Member::spawn`], on a machine with servers that a set's `reload.server` can name.
-    ///
-    /// # Panics
-    /// Outside of a tokio runtime.
-    pub fn spawn_with_servers(
-        config: MemberConfig,
-        wanted: watch::Receiver<Wanted>,
-        source: Arc<dyn Source>,
-        gate: Arc<dyn Gate>,
-        servers: Arc<dyn Servers>,
-        reports: mpsc::Sender<Report>,
-    ) -> Self {
-        spawn_with_inputs(config, wanted, source, gate, Some(servers), Arc::new(NoInputs), reports)
+        let (stop, stopped) = oneshot::channel();
+        let memory_budget = Arc::new(MemoryBudget::default());
+        let servers = servers.unwrap_or_else(|| Arc::new(NoServers));
+        let inputs = inputs.unwrap_or_else(|| Arc::new(NoInputs));
+        let budget = Arc::clone(&memory_budget);
+        let running = run(config, wanted, (source, inputs), (gate, servers), reports, stopped, budget);
+        Self { stop, task: leaseward_os::spawn(running), memory_budget }
     }
 
     /// Returns the bytes of fetched blobs that all sets hold in memory until they are installed.

@@ -12,7 +12,7 @@ use leaseward_raft::net::wire::{MachineView, VersionOrder};
 use leaseward_state::config::{ReportPlaces, SetPlaces};
 use leaseward_state::{Command, MachineName, SessionId};
 use leaseward_sync::Facts;
-use leaseward_sync::member::{Member, MemberConfig, Report, Wanted, WantedSet, WantedVersion, spawn_with_inputs};
+use leaseward_sync::member::{Member, MemberConfig, Report, Wanted, WantedSet, WantedVersion};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -69,7 +69,7 @@ pub(crate) fn start(
     let inputs = Arc::new(PacedInputs { inputs, slots: Arc::clone(&gate), supervisor: supervisor.clone() });
     let (client, machine) = (client.sharing(), config.machine.clone());
     let servers = Arc::new(Reloader { client, machine, supervisor: supervisor.clone(), stop: stop.clone() });
-    (spawn_with_inputs(member, wanted, source, gate, Some(servers), inputs, report), want, reports)
+    (Member::spawn(member, wanted, source, gate, Some(servers), Some(inputs), report), want, reports)
 }
 
 /// Returns the versions that a view orders this machine to have.

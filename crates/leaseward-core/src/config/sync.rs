@@ -13,7 +13,7 @@ use leaseward_state::config::spec::{DrainRule, DriftRule, SetSpec};
 use leaseward_state::{Code, SetName};
 use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::template::RendererProgram;
-use leaseward_sync::member::{MemberConfig, NoGate, Report, Wanted, WantedSet, WantedVersion, spawn_with_inputs};
+use leaseward_sync::member::{Member, MemberConfig, NoGate, Report, Wanted, WantedSet, WantedVersion};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -106,7 +106,7 @@ impl SyncRequest {
         let (report, mut reports) = mpsc::channel(16);
         let source = Arc::new(VoterSource::new(&self.client));
         let inputs = Arc::new(ClusterInputs::new(self.client.another(), None));
-        let member = spawn_with_inputs(self.config.clone(), wanted, source, Arc::new(NoGate), None, inputs, report);
+        let member = Member::spawn(self.config.clone(), wanted, source, Arc::new(NoGate), None, Some(inputs), report);
         let reporter = Reporter::start(self.client.clone(), self.config.facts.machine.clone(), self.report(0, None));
 
         let forward = async {

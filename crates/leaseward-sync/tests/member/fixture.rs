@@ -223,7 +223,7 @@ impl Fixture {
         let (sender, reports) = mpsc::channel(1000);
         let source: Arc<dyn Source> = Arc::clone(&self.voter) as _;
         let gate = Arc::clone(&self.gate) as _;
-        self.member = Some(Member::spawn(config, self.wanted.subscribe(), source, gate, sender));
+        self.member = Some(Member::spawn(config, self.wanted.subscribe(), source, gate, None, None, sender));
         self.reports = reports;
     }
 

@@ -10,7 +10,7 @@ use leaseward_state::config::{
     InputReads, InputsView, KeysFault, MachineInput, PlacedInput, SyncState, TemplateInputs,
 };
 use leaseward_state::{Revision, SetName};
-use leaseward_sync::member::{InputSource, InputsError, Polling, spawn_with_inputs};
+use leaseward_sync::member::{InputSource, InputsError, Member, Polling};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
@@ -84,7 +84,7 @@ async fn restart(fixture: &mut Fixture, cluster: &Arc<Cluster>) {
     fixture.stop().await;
     let (sender, reports) = mpsc::channel(1000);
     let (source, gate, wanted) = (fixture.voter.clone(), fixture.gate.clone(), fixture.wanted.subscribe());
-    let member = spawn_with_inputs(fixture.config(), wanted, source, gate, None, cluster.clone(), sender);
+    let member = Member::spawn(fixture.config(), wanted, source, gate, None, Some(cluster.clone()), sender);
     (fixture.member, fixture.reports) = (Some(member), reports);
 }
 
