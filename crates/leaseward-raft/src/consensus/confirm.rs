@@ -186,9 +186,6 @@ pub fn is_quorum(membership: &Membership, acks: &BTreeSet<NodeId>) -> bool {
         && membership.voters.iter().all(|voters| voters.intersection(acks).count() * 2 > voters.len())
 }
 
-/// How long a round takes at most on a LAN.
-pub const ROUND_MAX: Duration = CONFIRM_TIMEOUT;
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
