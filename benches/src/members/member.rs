@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use leaseward::client::Client;
 use leaseward::client::clock::Moment;
-use leaseward::client::keepalive::Keeper;
+use leaseward::client::keepalive::Keepalive;
 use leaseward_core::internal::simulated::{self, Polls};
 use leaseward_raft::net::wire::VersionOrder;
 use leaseward_raft::runtime::random;
@@ -75,7 +75,7 @@ impl Member {
             }
         };
         self.counters.opened.fetch_add(1, Ordering::Relaxed);
-        let keepalive = simulated::keeper(self.client.clone(), session, self.ttl, sent);
+        let keepalive = simulated::keepalive(self.client.clone(), session, self.ttl, sent);
         let follow = async {
             let follow = pin!(self.follow(Polls::start(&self.client, &self.name, &keepalive, self.has_load_balancer)));
             match &self.generator {
@@ -90,7 +90,7 @@ impl Member {
     }
 
     /// Returns when the session has ended.
-    async fn count_expiry(&self, keepalive: &Keeper) {
+    async fn count_expiry(&self, keepalive: &Keepalive) {
         let mut status = keepalive.session_status();
         status.wait_for(|status| status.over || status.renewals > 0).await.ok();
         while !status.borrow().over {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leaseward::client::Client;
 use leaseward::client::clock::Moment;
-use leaseward::client::keepalive::Keeper;
+use leaseward::client::keepalive::Keepalive;
 use leaseward::{MachineName, ServerName, SetName};
 use leaseward_core::internal::{
     Kills, LoopContext, ServerLoop, control_script_keeper, run_services, send_reports, sweep,
@@ -97,9 +97,9 @@ async fn run(host: Arc<Host>, config: Config, checker: Checker) {
     let (supervisor, mut adopted, mut events) = Supervisor::open(&host, &config, &checker);
     let agent = Agent { host, config, checker, client, machine, supervisor, reports, desired };
     loop {
-        let keeper = agent.session(&mut adopted).await;
-        agent.checker.agent_renews(&agent.host, keeper.session_status());
-        agent.serve(&keeper, &std::mem::take(&mut adopted), &mut events).await;
+        let keepalive = agent.session(&mut adopted).await;
+        agent.checker.agent_renews(&agent.host, keepalive.session_status());
+        agent.serve(&keepalive, &std::mem::take(&mut adopted), &mut events).await;
         agent.checker.session_over(agent.host.now(), agent.host.name());
         agent.checker.site(|site| site.known_since.remove(&agent.host.id()));
     }
@@ -160,7 +160,7 @@ async fn check_first_view(client: Client, machine: MachineName, host: Arc<Host>,
 
 impl Agent {
     /// Returns the session of this boot, or a new one once the instances of an earlier one are dead.
-    async fn session(&self, adopted: &mut Vec<Adopted>) -> Keeper {
+    async fn session(&self, adopted: &mut Vec<Adopted>) -> Keepalive {
         let (id, boot) = (self.host.id(), self.host.boots());
         let saved = self.checker.saved_session(id, boot);
         if let Some(session) = saved
@@ -175,7 +175,7 @@ impl Agent {
                     self.config.ttl,
                 ));
             }
-            return self.keeper(SessionId(session), sent);
+            return self.keepalive(SessionId(session), sent);
         }
 
         adopted.clear();
@@ -201,19 +201,19 @@ impl Agent {
             if let Ok(Reply::Session(session)) = self.client.write(Command::OpenMachine(open.clone())).await {
                 self.checker.save_session(id, boot, session.0);
                 self.host.log(&format!("opens session {session}"));
-                let keeper = self.keeper(session, sent);
+                let keepalive = self.keepalive(session, sent);
                 for (server, certificate) in certificates {
                     let (token, report) = (certificate.token, ServerReport::Dead { certificate, failure: None });
                     self.reports.send(Command::ReportServer { server, token, report }).await.ok();
                 }
-                return keeper;
+                return keepalive;
             }
             sleep(Duration::from_millis(100)).await;
         }
     }
 
-    fn keeper(&self, session: SessionId, sent: Moment) -> Keeper {
-        let start = if has_control_script(&self.host) { control_script_keeper } else { Keeper::start };
+    fn keepalive(&self, session: SessionId, sent: Moment) -> Keepalive {
+        let start = if has_control_script(&self.host) { control_script_keeper } else { Keepalive::start };
         start(self.client.clone(), session, self.config.ttl, sent)
     }
 
@@ -229,12 +229,12 @@ impl Agent {
     }
 
     /// Runs the servers and the workloads until the session is over.
-    async fn serve(&self, keeper: &Keeper, adopted: &[Adopted], events: &mut mpsc::Receiver<SupervisorEvent>) {
+    async fn serve(&self, keepalive: &Keepalive, adopted: &[Adopted], events: &mut mpsc::Receiver<SupervisorEvent>) {
         let Self { machine, client, supervisor, reports, .. } = self;
         let (kills, readiness) = (Kills::default(), None);
-        let context = LoopContext { machine, client, keeper, supervisor, events, reports, kills, readiness };
+        let context = LoopContext { machine, client, keepalive, supervisor, events, reports, kills, readiness };
         let mut servers = ServerLoop::new(context, adopted);
-        let _workloads = self.start_workloads(keeper, &servers.views());
+        let _workloads = self.start_workloads(keepalive, &servers.views());
 
         while !servers.is_over() {
             let wakeup = servers.wait().await;
@@ -242,7 +242,7 @@ impl Agent {
         }
     }
 
-    fn start_workloads(&self, keeper: &Keeper, views: &watch::Receiver<MachineView>) -> JoinSet<()> {
+    fn start_workloads(&self, keepalive: &Keepalive, views: &watch::Receiver<MachineView>) -> JoinSet<()> {
         let mut helpers = JoinSet::new();
         let (host, checker) = (Arc::clone(&self.host), self.checker.clone());
         helpers.spawn(check_first_view(self.client.another(), self.machine.clone(), host, checker));
@@ -250,13 +250,13 @@ impl Agent {
         let instances = Instances { host: Arc::clone(&self.host), checker: self.checker.clone() };
         if self.config.workloads.contains(&Workload::Store) {
             let hosts = StoreHosts::new(instances);
-            helpers.spawn(run_services(self.client.another(), self.machine.clone(), hosts, keeper.session_status()));
+            helpers.spawn(run_services(self.client.another(), self.machine.clone(), hosts, keepalive.session_status()));
         } else if self.config.workloads.contains(&Workload::Services) {
             helpers.spawn(run_services(
                 self.client.another(),
                 self.machine.clone(),
                 instances,
-                keeper.session_status(),
+                keepalive.session_status(),
             ));
         }
         if self.config.workloads.contains(&Workload::Placement) {
@@ -265,13 +265,13 @@ impl Agent {
                 Arc::clone(&host),
                 checker.clone(),
                 self.client.another(),
-                keeper.session(),
+                keepalive.session(),
                 views.clone(),
             ));
-            helpers.spawn(check_standby(host, checker, self.client.another(), keeper.session(), views.clone()));
+            helpers.spawn(check_standby(host, checker, self.client.another(), keepalive.session(), views.clone()));
         }
         if self.config.workloads.contains(&Workload::Liveness) {
-            let (host, checker, session) = (Arc::clone(&self.host), self.checker.clone(), keeper.session());
+            let (host, checker, session) = (Arc::clone(&self.host), self.checker.clone(), keepalive.session());
             helpers.spawn(check_units(
                 Arc::clone(&host),
                 checker.clone(),

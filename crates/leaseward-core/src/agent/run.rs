@@ -33,7 +33,7 @@ use crate::agent::own_node::OwnNode;
 use crate::agent::resume::{SavedSession, SessionFile};
 use crate::agent::ttl::TtlChange;
 use crate::client::Client;
-use crate::client::keepalive::{Keeper, KeeperOptions};
+use crate::client::keepalive::{Keepalive, KeepaliveOptions};
 use crate::error::Result;
 use crate::limits::REPORTS_WAITING_MAX;
 use crate::machine::handle::{AgentHandle, Requests};
@@ -294,7 +294,7 @@ impl Agent {
                 }
             };
 
-            let (mut reporters, keeper, id) = (TaskSet::new(), &session.keeper, session.keeper.session());
+            let (mut reporters, keepalive, id) = (TaskSet::new(), &session.keepalive, session.keepalive.session());
             let reporter =
                 || Reporter { client: self.client.clone(), machine: self.config.machine.clone(), session: id };
             reporters.spawn(reporter().run(network.clone(), inherited == Some(id)));
@@ -302,10 +302,10 @@ impl Agent {
             reporters.spawn(reporter().run(places.clone(), inherited == Some(id)));
             // It outlives the session, whose end may be the first sign that the quorum is back.
             while monitor.try_join_next().is_some() {}
-            monitor.spawn(self.own_node.clone().log_outages(self.config.ttl, keeper.session_status()));
+            monitor.spawn(self.own_node.clone().log_outages(self.config.ttl, keepalive.session_status()));
             let (config, client, supervisor) = (&self.config, &self.client, &self.supervisor);
             let (fence, is_first) = (self.profile.fence, std::mem::take(&mut is_first));
-            let context = AgentContext { config, client, supervisor, keeper, fence, is_first, exiting };
+            let context = AgentContext { config, client, supervisor, keepalive, fence, is_first, exiting };
             let stop_tasks = exiting.child_token();
             let _tasks = capabilities::start_agents(&context, &self.tasks, &stop_tasks);
             let profile_sent = CancellationToken::new();
@@ -320,7 +320,7 @@ impl Agent {
                 wanted,
                 synced,
                 set_reports: &mut set_reports,
-                keeper,
+                keepalive,
                 profile_sent: profile_sent.clone(),
             };
 
@@ -332,7 +332,7 @@ impl Agent {
             self.requests.leave_loop();
             match ended {
                 Ended::Stopped => return,
-                Ended::HandOver(specs) => break (specs, Some((session.keeper, session.open))),
+                Ended::HandOver(specs) => break (specs, Some((session.keepalive, session.open))),
                 Ended::SessionOver => {
                     warn!(machine = %self.config.machine, "session ended; stopping all servers on this machine");
                     (adopted, saved) = (Vec::new(), self.saved_session(false).filter(|_| is_ours));
@@ -369,15 +369,15 @@ impl Agent {
             && let Some(incarnation) = saved.incarnation()
             && saved.ttl_ms > 0
             && let resuming =
-                resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), KeeperOptions::default())
-            && let Some(keeper) = self.own_node.log_outage(self.config.ttl, resuming).await
+                resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), KeepaliveOptions::default())
+            && let Some(keepalive) = self.own_node.log_outage(self.config.ttl, resuming).await
         {
             info!(
-                machine = %self.config.machine, session = %keeper.session(), servers = adopted.len(),
+                machine = %self.config.machine, session = %keepalive.session(), servers = adopted.len(),
                 "session resumed"
             );
             let open = OpenMachine { ttl_ms: saved.opened_ttl_ms(), ..self.opening(incarnation, false) };
-            return Session { keeper, open, resumed: previous };
+            return Session { keepalive, open, resumed: previous };
         }
 
         // Without a saved session of this boot, there may be servers whose records are lost.
@@ -393,7 +393,7 @@ impl Agent {
         let identification = identity::identification(&open.machine, &open.incarnation, &self.host);
         let refused = |is_refused| self.config.readiness.set_refused(is_refused);
         let (session, sent) = session::open(&self.client, open.clone(), Some(&identification), refused).await;
-        let keeper = Keeper::start(self.client.clone(), session, self.config.ttl, sent);
+        let keepalive = Keepalive::start(self.client.clone(), session, self.config.ttl, sent);
         let saved = SavedSession { session: session.0, ttl_ms: open.ttl_ms, ..self.record(&open.incarnation) };
         if let Err(error) = self.file.save(saved).await {
             warn!(%error, "failed to persist the session; restarting the agent will end it");
@@ -405,7 +405,7 @@ impl Agent {
             reports.send(Command::ReportServer { server, token, report }).await.ok();
         }
         info!(machine = %self.config.machine, %session, swept, "session opened");
-        Session { keeper, open: OpenMachine { swept: false, ..open }, resumed: None }
+        Session { keepalive, open: OpenMachine { swept: false, ..open }, resumed: None }
     }
 
     fn opening(&self, incarnation: Incarnation, swept: bool) -> OpenMachine {
@@ -453,7 +453,7 @@ impl Agent {
 
 /// A session of this machine.
 struct Session {
-    keeper: Keeper,
+    keepalive: Keepalive,
     /// The command that updates the machine's profile.
     open: OpenMachine,
     /// The record from which the session was resumed.
@@ -471,11 +471,11 @@ impl Session {
         host: &str,
         profile_sent: CancellationToken,
     ) {
-        let (keeper, machine) = (&self.keeper, &config.machine);
+        let (keepalive, machine) = (&self.keepalive, &config.machine);
         if self.resumed.is_some() {
             let open = Command::OpenMachine(self.open.clone());
-            match update_profile(client.another(), open, keeper.session_status(), keeper.ttl()).await {
-                Some(session) if session != keeper.session() => return,
+            match update_profile(client.another(), open, keepalive.session_status(), keepalive.ttl()).await {
+                Some(session) if session != keepalive.session() => return,
                 Some(session) => {
                     let names = (Some(machine.clone()), Some(host.to_owned()));
                     file.update(session, |saved| (saved.machine, saved.host) = names).await.ok();
@@ -487,7 +487,7 @@ impl Session {
 
         let change_ttl = async {
             if let Some(saved) = &self.resumed {
-                TtlChange { client, machine, keeper, file, target: config.ttl }.run(saved).await;
+                TtlChange { client, machine, keepalive, file, target: config.ttl }.run(saved).await;
             }
         };
         let (sharing, command) = (client.sharing(), identity::identification(machine, &self.open.incarnation, host));

@@ -15,7 +15,7 @@ use tracing::{debug, info, warn};
 
 use super::resume::{SavedSession, SessionFile};
 use crate::client::Client;
-use crate::client::keepalive::Keeper;
+use crate::client::keepalive::Keepalive;
 use crate::client::negotiate::is_temporary;
 use crate::limits::CLOCK_RATE_ERROR;
 
@@ -27,7 +27,7 @@ pub(crate) struct TtlChange<'a> {
     pub(crate) client: &'a Client,
     pub(crate) machine: &'a MachineName,
     /// Started with [`SavedSession::safe_ttl`], after the previous agent had exited.
-    pub(crate) keeper: &'a Keeper,
+    pub(crate) keepalive: &'a Keepalive,
     pub(crate) file: &'a SessionFile,
     pub(crate) target: Duration,
 }
@@ -58,18 +58,19 @@ impl TtlChange<'_> {
             sleep(pause).await;
         }
 
-        self.keeper.raise_ttl(self.target);
+        self.keepalive.raise_ttl(self.target);
         if saved.ttl_ms != ttl_ms {
             info!(from_ms = saved.ttl_ms, to_ms = ttl_ms, "changed the session's TTL");
         }
-        if let Err(error) = self.file.update(self.keeper.session(), move |saved| saved.ttl_ms = ttl_ms).await {
+        if let Err(error) = self.file.update(self.keepalive.session(), move |saved| saved.ttl_ms = ttl_ms).await {
             debug!(%error, "failed to persist the session's TTL");
         }
     }
 
     /// Returns the session's TTL in milliseconds, or else the reason and whether a retry is pointless.
     async fn request(&self, saved: &SavedSession, began: BootInstant) -> Result<u64, (String, bool)> {
-        let (session, ttl_ms, opened) = (self.keeper.session(), self.target.as_millis() as u64, saved.opened_ttl_ms());
+        let (session, ttl_ms, opened) =
+            (self.keepalive.session(), self.target.as_millis() as u64, saved.opened_ttl_ms());
         let record = move |saved: &mut SavedSession| {
             (saved.ttl_ms, saved.opened_ttl_ms) = (saved.ttl_ms.min(ttl_ms), Some(opened));
         };

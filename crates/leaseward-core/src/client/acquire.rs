@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use self::claim::Claim;
 use crate::client::Client;
 use crate::client::clock::{Moment, Validity};
-use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::keepalive::{Keepalive, SessionStatus};
 use crate::client::lease::{Lease, Timing};
 use crate::error::{Error, Result};
 use crate::limits::{
@@ -231,9 +231,9 @@ impl LeaseRequest {
         let usable = match granted {
             Some(token) if opened.validity.confirmed_at(&now) > timing.stop_budget => Some((token, opened)),
             _ => {
-                let keeper = Keeper::start(self.client.clone(), session, timing.ttl, sent);
+                let keepalive = Keepalive::start(self.client.clone(), session, timing.ttl, sent);
                 // Boxed, so that an immediate grant does not need this memory.
-                Box::pin(self.until_usable(keeper, granted, timing, deadline)).await?
+                Box::pin(self.until_usable(keepalive, granted, timing, deadline)).await?
             }
         };
 
@@ -245,32 +245,34 @@ impl LeaseRequest {
     /// Waits until the lease is granted and valid beyond its stop budget. Returns `None` if the session ends first.
     async fn until_usable(
         &self,
-        keeper: Keeper,
+        keepalive: Keepalive,
         mut granted: Option<FencingToken>,
         timing: Timing,
         deadline: Option<Instant>,
     ) -> Result<Option<(FencingToken, SessionStatus)>> {
         if granted.is_none() {
-            granted = with_deadline(deadline, self.confirmed_grant(&keeper)).await??;
+            granted = with_deadline(deadline, self.confirmed_grant(&keepalive)).await??;
         }
         let Some(token) = granted else { return Ok(None) };
 
         // After a late response, the lease is usable only once a renewal extends it. That always gets one attempt.
         let deadline = deadline.map(|deadline| deadline.max(Instant::now() + ATTEMPT + self.client.allowance()));
-        let usable =
-            with_deadline(deadline, status(&keeper, |now| now.remaining() > timing.stop_budget && !now.is_in_doubt()))
-                .await?;
+        let usable = with_deadline(
+            deadline,
+            status(&keepalive, |now| now.remaining() > timing.stop_budget && !now.is_in_doubt()),
+        )
+        .await?;
         Ok(usable.map(|status| (token, status)))
     }
 
     /// Waits until a renewal lists the lease. Returns `None` if the session ends first.
-    async fn confirmed_grant(&self, keeper: &Keeper) -> Result<Option<FencingToken>> {
+    async fn confirmed_grant(&self, keepalive: &Keepalive) -> Result<Option<FencingToken>> {
         tokio::select! {
             biased;
-            now = status(keeper, |now| now.held.contains_key(&self.lease)) => {
+            now = status(keepalive, |now| now.held.contains_key(&self.lease)) => {
                 Ok(now.and_then(|now| now.held.get(&self.lease).copied()))
             }
-            error = notify::renew_when_granted(&self.client, keeper) => Err(error),
+            error = notify::renew_when_granted(&self.client, keepalive) => Err(error),
         }
     }
 }
@@ -311,8 +313,8 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 }
 
 /// Waits for a status that meets `condition`. Returns `None` if the session ends first.
-async fn status(keeper: &Keeper, condition: impl Fn(&SessionStatus) -> bool) -> Option<SessionStatus> {
-    let now = keeper.session_status().wait_for(|now| now.over || condition(now)).await.ok()?.clone();
+async fn status(keepalive: &Keepalive, condition: impl Fn(&SessionStatus) -> bool) -> Option<SessionStatus> {
+    let now = keepalive.session_status().wait_for(|now| now.over || condition(now)).await.ok()?.clone();
     (!now.over).then_some(now)
 }
 

@@ -97,20 +97,20 @@ pub(crate) async fn renewed_since(status: &mut watch::Receiver<SessionStatus>, t
 
 /// The settings in which keepers differ.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct KeeperOptions {
+pub(crate) struct KeepaliveOptions {
     /// The interval between checks for a step of the wall clock.
     pub(crate) clock_check: Duration,
     pub(crate) late_renewal: LateRenewal,
 }
 
-impl KeeperOptions {
+impl KeepaliveOptions {
     /// For the session of a machine with a control script.
     pub(crate) fn control_script() -> Self {
         Self { late_renewal: LateRenewal::Ping, ..Self::default() }
     }
 }
 
-impl Default for KeeperOptions {
+impl Default for KeepaliveOptions {
     fn default() -> Self {
         Self { clock_check: CLOCK_STEP_CHECK, late_renewal: LateRenewal::Wait }
     }
@@ -118,7 +118,7 @@ impl Default for KeeperOptions {
 
 /// Renews a session in the background. Dropping it stops the renewals and lets the session expire.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct Keepalive {
     session: SessionId,
     ttl: watch::Sender<Duration>,
     status: watch::Receiver<SessionStatus>,
@@ -126,13 +126,13 @@ pub struct Keeper {
     task: JoinHandle<()>,
 }
 
-impl Drop for Keeper {
+impl Drop for Keepalive {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Keeper {
+impl Keepalive {
     /// Starts renewing `session`, which was opened with `ttl`. `sent` must have been read *before* sending the request
     /// that opened or last renewed the session.
     ///
@@ -140,12 +140,12 @@ impl Keeper {
     /// If called outside a Tokio runtime.
     #[must_use]
     pub fn start(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
-        Self::start_with(KeeperOptions::default(), client, session, ttl, sent)
+        Self::start_with(KeepaliveOptions::default(), client, session, ttl, sent)
     }
 
-    /// As [`Keeper::start`], with other options.
+    /// As [`Keepalive::start`], with other options.
     pub(crate) fn start_with(
-        options: KeeperOptions,
+        options: KeepaliveOptions,
         client: Client,
         session: SessionId,
         ttl: Duration,

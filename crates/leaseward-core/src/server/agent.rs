@@ -39,7 +39,7 @@ use self::grants::{renew_last, sweep};
 use self::kills::Kills;
 use self::server_loop::{LoopContext, ServerLoop};
 use crate::client::Client;
-use crate::client::keepalive::Keeper;
+use crate::client::keepalive::Keepalive;
 use crate::config::agent::wanted_sets;
 use crate::machine::AgentConfig;
 use crate::machine::handle::Requests;
@@ -71,7 +71,7 @@ pub(crate) struct SessionLoop<'a> {
     pub(crate) synced: &'a mut mpsc::Receiver<Report>,
     /// The latest report of each config set. It outlives the session.
     pub(crate) set_reports: &'a mut BTreeMap<SetName, Report>,
-    pub(crate) keeper: &'a Keeper,
+    pub(crate) keepalive: &'a Keepalive,
     /// Cancelled once the cluster has this agent's profile.
     pub(crate) profile_sent: CancellationToken,
 }
@@ -89,12 +89,12 @@ impl SessionLoop<'_> {
             wanted,
             synced,
             set_reports,
-            keeper,
+            keepalive,
             profile_sent,
         } = self;
         let (machine, kills) = (&config.machine, kills.clone());
         let readiness = config.readiness.is_probed().then(|| Arc::clone(&config.readiness));
-        let context = LoopContext { machine, client, keeper, supervisor, events, reports, kills, readiness };
+        let context = LoopContext { machine, client, keepalive, supervisor, events, reports, kills, readiness };
         let mut servers = ServerLoop::new(context, adopted);
         servers.profile_sent = Some(profile_sent);
 
@@ -105,15 +105,15 @@ impl SessionLoop<'_> {
         }
 
         let (mut helpers, mut views) = (TaskSet::new(), servers.views());
-        let reporter = Reporter { client: client.clone(), machine: machine.clone(), session: keeper.session() };
+        let reporter = Reporter { client: client.clone(), machine: machine.clone(), session: keepalive.session() };
         helpers.spawn(corrections::follow(client.another(), machine.clone(), supervisor.clone()));
-        helpers.spawn(units::follow(reporter.clone(), supervisor.clone(), views.clone(), keeper.session_status()));
+        helpers.spawn(units::follow(reporter.clone(), supervisor.clone(), views.clone(), keepalive.session_status()));
         for kind in [CheckKind::Standby, CheckKind::Preference] {
             let (reporter, supervisor) = (reporter.clone(), supervisor.clone());
-            helpers.spawn(standby::follow(kind, reporter, supervisor, views.clone(), keeper.session_status()));
+            helpers.spawn(standby::follow(kind, reporter, supervisor, views.clone(), keepalive.session_status()));
         }
         // The loop goes on meanwhile, because a planned move needs it to stop the service's companions.
-        let mut hand_over = pin!(hand_over::prepare_hand_over(requests, client.another(), machine, keeper));
+        let mut hand_over = pin!(hand_over::prepare_hand_over(requests, client.another(), machine, keepalive));
 
         while !servers.is_over() {
             requests.begin_iteration();
@@ -121,7 +121,7 @@ impl SessionLoop<'_> {
                             () = stop.cancelled() => {
                                 // The servers outlive this agent, so the next one needs time to adopt them.
                                 if servers.has_instances() && !config.renewed_while_stopping.is_zero() {
-                                    renew_last(supervisor, keeper).await;
+                                    renew_last(supervisor, keepalive).await;
                                 }
                                 return Ended::Stopped;
                             }

@@ -42,7 +42,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Runs the services of one session, until it ends or the future is dropped.
 pub(crate) fn run(session: &AgentContext<'_>) -> impl Future<Output = ()> + use<> {
     let (client, machine) = (session.client.sharing(), session.config.machine.clone());
-    run_services(client, machine, session.supervisor.clone(), session.keeper.session_status())
+    run_services(client, machine, session.supervisor.clone(), session.keepalive.session_status())
 }
 
 /// Runs the services of the session with this `status` in `hosts`, until the session ends. Cancel safe.

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::sessions::Sessions;
 use crate::client::Client;
-use crate::client::keepalive::KeeperOptions;
+use crate::client::keepalive::KeepaliveOptions;
 use crate::machine::resume::resume;
 use crate::machine::{AgentConfig, AgentContext};
 use crate::timer::attempt::{Assignment, Ending};
@@ -39,8 +39,8 @@ const TTL_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs until `stop` is cancelled, and the commands have ended or are left to the next agent.
 pub(crate) fn run(session: &AgentContext<'_>, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
-    let (client, is_first, mut ttls) = (session.client.clone(), session.is_first, session.keeper.ttls());
-    let sessions = Sessions::new(&session.config.run_dir, session.keeper.session(), session.keeper.ttl());
+    let (client, is_first, mut ttls) = (session.client.clone(), session.is_first, session.keepalive.ttls());
+    let sessions = Sessions::new(&session.config.run_dir, session.keepalive.session(), session.keepalive.ttl());
     let (config, fence, exiting) = (session.config.clone().into(), session.fence, session.exiting.clone());
     let mut commands = Commands { config, fence, sessions, exiting };
     async move {
@@ -87,8 +87,8 @@ struct Commands {
 impl Commands {
     /// Resumes the session of an earlier agent, and reports its attempts as they end.
     async fn finish(self, client: Client, session: SessionId, ttl: Duration, stop: CancellationToken) {
-        match stop.run_until_cancelled(resume(&client, session, ttl, KeeperOptions::default())).await {
-            Some(Some(keeper)) => worker::serve(&client, &self, keeper, true, &stop).await,
+        match stop.run_until_cancelled(resume(&client, session, ttl, KeepaliveOptions::default())).await {
+            Some(Some(keepalive)) => worker::serve(&client, &self, keepalive, true, &stop).await,
             Some(None) => self.closed(session),
             None => {}
         }

@@ -24,7 +24,7 @@ use super::attempt::{Assignment, Ending, STOP_TIMEOUT, tail};
 use super::stops::StopRequests;
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::Keeper;
+use crate::client::keepalive::Keepalive;
 use crate::client::negotiate::polled;
 use crate::error::Error;
 
@@ -71,9 +71,9 @@ pub(crate) trait Executor: Sync {
 /// Serves one session after another, until `stop` is cancelled.
 pub(crate) async fn run(client: &Client, executor: &impl Executor, ttl: Duration, stop: &CancellationToken) {
     while !client.closed().is_cancelled()
-        && let Some(keeper) = stop.run_until_cancelled(open(client, executor.opening(), ttl)).await
+        && let Some(keepalive) = stop.run_until_cancelled(open(client, executor.opening(), ttl)).await
     {
-        serve(client, executor, keeper, false, stop).await;
+        serve(client, executor, keepalive, false, stop).await;
     }
 }
 
@@ -81,23 +81,23 @@ pub(crate) async fn run(client: &Client, executor: &impl Executor, ttl: Duration
 pub(crate) async fn serve(
     client: &Client,
     executor: &impl Executor,
-    keeper: Keeper,
+    keepalive: Keepalive,
     is_resumed: bool,
     stop: &CancellationToken,
 ) {
-    let worker = Worker { client, keeper, is_resumed, stopping: stop.child_token(), stops: StopRequests::default() };
+    let worker = Worker { client, keepalive, is_resumed, stopping: stop.child_token(), stops: StopRequests::default() };
     tokio::select! {
         () = client.closed().cancelled_owned() => {}
         () = worker.serve(executor) => {}
-        never = worker.stops.follow(client, worker.keeper.session()) => match never {},
-        never = executor.offer(client, worker.keeper.session()) => match never {},
+        never = worker.stops.follow(client, worker.keepalive.session()) => match never {},
+        never = executor.offer(client, worker.keepalive.session()) => match never {},
     }
 }
 
-async fn open(client: &Client, command: Command, ttl: Duration) -> Keeper {
+async fn open(client: &Client, command: Command, ttl: Duration) -> Keepalive {
     loop {
         if let (sent, Some(Reply::Session(session))) = deliver(client, command.clone()).await {
-            return Keeper::start(client.clone(), session, ttl, sent);
+            return Keepalive::start(client.clone(), session, ttl, sent);
         }
         sleep(RETRY_AFTER.1).await;
     }
@@ -124,7 +124,7 @@ pub(super) async fn deliver(client: &Client, command: Command) -> (Moment, Optio
 /// One session of a worker.
 struct Worker<'a> {
     client: &'a Client,
-    keeper: Keeper,
+    keepalive: Keepalive,
     is_resumed: bool,
     stopping: CancellationToken,
     stops: StopRequests,
@@ -136,20 +136,20 @@ impl Worker<'_> {
         let work = async {
             let (has_detached, ()) = tokio::join!(self.work(executor, results), self.report(executor, queue));
             if !has_detached {
-                deliver(self.client, Command::EndSession { session: self.keeper.session() }).await;
-                executor.closed(self.keeper.session());
+                deliver(self.client, Command::EndSession { session: self.keepalive.session() }).await;
+                executor.closed(self.keepalive.session());
             }
         };
         // What is not reported by then expires with the session.
         let leave_timeout = async {
-            self.stopping.run_until_cancelled(self.keeper.session_status().wait_for(|status| status.over)).await;
+            self.stopping.run_until_cancelled(self.keepalive.session_status().wait_for(|status| status.over)).await;
             self.stopping.cancel();
             sleep(STOP_TIMEOUT + LEAVE_TIMEOUT + self.client.allowance()).await;
         };
         tokio::select! {
             () = work => {}
-            () = leave_timeout => if self.keeper.session_status().borrow().over {
-                executor.closed(self.keeper.session());
+            () = leave_timeout => if self.keepalive.session_status().borrow().over {
+                executor.closed(self.keepalive.session());
             },
         }
     }
@@ -163,10 +163,10 @@ impl Worker<'_> {
                 let assignment = Assignment {
                     timer,
                     run,
-                    session: self.keeper.session(),
+                    session: self.keepalive.session(),
                     is_inherited: self.is_resumed,
-                    status: self.keeper.session_status(),
-                    stop_budget: (self.keeper.ttl() / 4).min(Duration::from_secs(1)),
+                    status: self.keepalive.session_status(),
+                    stop_budget: (self.keepalive.ttl() / 4).min(Duration::from_secs(1)),
                     stopping: self.stopping.clone(),
                     detach: detach.clone(),
                     stops: self.stops.subscribe(),
@@ -176,11 +176,12 @@ impl Worker<'_> {
             }
             revision
         };
-        let is_behind = |seen| self.keeper.session_status().borrow().held.values().any(|token| token.revision() > seen);
+        let is_behind =
+            |seen| self.keepalive.session_status().borrow().held.values().any(|token| token.revision() > seen);
 
         if self.is_resumed {
             // The first renewal lists the attempts. Without that list, the session would end under a running job.
-            self.keeper.session_status().wait_for(|status| status.renewals > 0).await.ok();
+            self.keepalive.session_status().wait_for(|status| status.renewals > 0).await.ok();
         }
         while (!self.is_resumed || is_behind(seen_revision))
             && let Some(orders) = self.stopping.run_until_cancelled(self.orders(seen_revision)).await
@@ -190,7 +191,7 @@ impl Worker<'_> {
 
         // Attempts that were assigned meanwhile are returned, or they would count as lost.
         self.withdraw().await;
-        self.keeper.renewed(LEAVE_TIMEOUT + self.client.allowance()).await;
+        self.keepalive.renewed(LEAVE_TIMEOUT + self.client.allowance()).await;
         while is_behind(seen_revision) {
             seen_revision = start(self.orders(seen_revision).await);
         }
@@ -199,7 +200,7 @@ impl Worker<'_> {
         // The last renewal gives the next agent a whole TTL to adopt the attempts.
         let last_renewal = async {
             executor.exiting().await;
-            self.keeper.renewed(LEAVE_TIMEOUT + self.client.allowance()).await;
+            self.keepalive.renewed(LEAVE_TIMEOUT + self.client.allowance()).await;
             detach.cancel();
             pending().await
         };
@@ -218,18 +219,18 @@ impl Worker<'_> {
     }
 
     async fn withdraw(&self) {
-        let withdrawal = deliver(self.client, TimerCommand::Withdraw(self.keeper.session()).into());
+        let withdrawal = deliver(self.client, TimerCommand::Withdraw(self.keepalive.session()).into());
         self.client.within(LEAVE_TIMEOUT, withdrawal).await;
     }
 
     async fn orders(&self, seen_revision: Revision) -> (Revision, Vec<(TimerName, Run)>) {
-        let request = RpcRequest::Poll(TimerPoll(self.keeper.session(), seen_revision).into());
+        let request = RpcRequest::Poll(TimerPoll(self.keepalive.session(), seen_revision).into());
         let mut backoff = Backoff::new(RETRY_AFTER.0, RETRY_AFTER.1);
         loop {
             let turn = self.client.turn();
             // Renewals reveal new grants, so they expose a node that fails to deliver the orders.
             let overdue = async {
-                self.keeper.session_status().wait_for(|status| status.held_revision > seen_revision).await.ok();
+                self.keepalive.session_status().wait_for(|status| status.held_revision > seen_revision).await.ok();
                 sleep(ORDERS_TIMEOUT + self.client.allowance()).await;
             };
             let poll = async { polled::<TimerPoll>(self.client.ask_once(&request, POLL_TIMEOUT).await?) };
@@ -255,8 +256,8 @@ impl Worker<'_> {
                 // Otherwise the retries could be assigned to this worker again.
                 self.withdraw().await;
             }
-            deliver(self.client, TimerCommand::Finish(self.keeper.session(), reports.clone()).into()).await;
-            executor.reported(self.keeper.session(), &reports);
+            deliver(self.client, TimerCommand::Finish(self.keepalive.session(), reports.clone()).into()).await;
+            executor.reported(self.keepalive.session(), &reports);
             reports.clear();
         }
     }

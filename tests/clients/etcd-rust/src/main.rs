@@ -79,13 +79,13 @@ async fn leases(client: &mut Client) -> Result<(), Error> {
     let id = client.lease_grant(50, Some(chosen.clone())).await?.id();
     assert_refused(client.lease_grant(50, Some(chosen)).await, 9, "etcdserver: lease already exists");
     client.put("/app/held", "1", Some(PutOptions::new().with_lease(id))).await?;
-    let (mut keeper, mut renewals) = client.lease_keep_alive(id).await?;
-    keeper.keep_alive().await?;
+    let (mut keepalive, mut renewals) = client.lease_keep_alive(id).await?;
+    keepalive.keep_alive().await?;
     assert_eq!(renewals.message().await?.expect("a renewal").ttl(), 50);
     let lease = client.lease_time_to_live(id, Some(LeaseTimeToLiveOptions::new().with_keys())).await?;
     assert_eq!(lease.keys(), [b"/app/held"]);
     client.lease_revoke(id).await?;
-    keeper.keep_alive().await?;
+    keepalive.keep_alive().await?;
     assert_eq!(renewals.message().await?.expect("a refusal").ttl(), 0);
     assert_eq!(client.get("/app/held", None).await?.count(), 0);
     Ok(())

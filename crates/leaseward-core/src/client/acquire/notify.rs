@@ -10,23 +10,23 @@ use leaseward_state::Code;
 use tokio::time::sleep;
 
 use crate::client::Client;
-use crate::client::keepalive::Keeper;
+use crate::client::keepalive::Keepalive;
 use crate::client::negotiate::accepted;
 use crate::error::{Error, Result};
 use crate::limits::VIEW_WITHIN;
 
 /// Returns only if the cluster no longer accepts the client's access token.
-pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Error {
-    let poll_interval = (keeper.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
+pub(super) async fn renew_when_granted(client: &Client, keepalive: &Keepalive) -> Error {
+    let poll_interval = (keepalive.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
     let mut backoff = Backoff::new(Duration::from_millis(2), poll_interval);
     loop {
         let is_decided = tokio::select! {
             biased;
-            is_decided = long_poll(client, keeper) => is_decided,
+            is_decided = long_poll(client, keepalive) => is_decided,
             () = switched_nodes(client, poll_interval) => continue,
         };
         // Also after a timeout, because the node may lag.
-        keeper.renew_now();
+        keepalive.renew_now();
         match is_decided {
             Err(error) if error.code() == Code::Unauthenticated => return error,
             Ok(None) | Err(_) => sleep(poll_interval).await,
@@ -40,10 +40,10 @@ pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Erro
 }
 
 /// Returns whether the wait is over, or `None` if the node cannot tell. Only the renewals switch nodes.
-async fn long_poll(client: &Client, keeper: &Keeper) -> Result<Option<bool>> {
+async fn long_poll(client: &Client, keepalive: &Keepalive) -> Result<Option<bool>> {
     let connection = client.connection().await?;
     let Ok(_slot) = client.shared.grant_polls.try_acquire() else { return Ok(None) };
-    Ok(match accepted(connection.call(&RpcRequest::AwaitGrant(keeper.session()), VIEW_WITHIN).await?)? {
+    Ok(match accepted(connection.call(&RpcRequest::AwaitGrant(keepalive.session()), VIEW_WITHIN).await?)? {
         RpcResponse::Yes(is_decided) => Some(is_decided),
         _ => None,
     })

@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::Keeper;
+use crate::client::keepalive::Keepalive;
 use crate::error::{Error, Result};
 use crate::last_warning::LastWarning;
 use crate::limits::{CONFIG_RETRY, PROGRAM_TTL, WRITE_WITHIN};
@@ -126,10 +126,11 @@ async fn keep_reporting(
         match opened {
             Ok(session) => {
                 last_warning = LastWarning::default();
-                let keeper = Keeper::start(client.clone(), session, PROGRAM_TTL, sent);
-                let ended = closing.run_until_cancelled(report_in_session(&client, &keeper, &mut pending, &acks)).await;
+                let keepalive = Keepalive::start(client.clone(), session, PROGRAM_TTL, sent);
+                let ended =
+                    closing.run_until_cancelled(report_in_session(&client, &keepalive, &mut pending, &acks)).await;
                 if matches!(ended, None | Some(Ended::Closed)) {
-                    drop(keeper);
+                    drop(keepalive);
                     client.write(Command::EndSession { session }).await.ok();
                     return;
                 }
@@ -158,11 +159,11 @@ async fn closed(pending: &mut watch::Receiver<PendingReport>) {
 /// Sends reports for the duration of one session.
 async fn report_in_session(
     client: &Client,
-    keeper: &Keeper,
+    keepalive: &Keepalive,
     pending: &mut watch::Receiver<PendingReport>,
     acks: &watch::Sender<ReportAck>,
 ) -> Ended {
-    let (session, mut status) = (keeper.session(), keeper.session_status());
+    let (session, mut status) = (keepalive.session(), keepalive.session_status());
     loop {
         let PendingReport { step, report } = pending.borrow_and_update().clone();
         match client.write(Command::ReportProgram { session, step, report }).await {

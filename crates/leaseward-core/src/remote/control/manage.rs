@@ -27,7 +27,7 @@ use crate::agent::resume::{SavedSession, SessionFile};
 use crate::agent::ttl::TtlChange;
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::{Keeper, KeeperOptions, SessionStatus};
+use crate::client::keepalive::{Keepalive, KeepaliveOptions, SessionStatus};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::last_warning::LastWarning;
@@ -172,10 +172,15 @@ impl Manager {
                 }
             };
 
-            let (keeper, resumed) = self.session(boot_id).await;
+            let (keepalive, resumed) = self.session(boot_id).await;
             let (client, machine, file) = (self.client.clone(), self.config.machine.clone(), self.file.clone());
-            let change =
-                TtlChange { client: &client, machine: &machine, keeper: &keeper, file: &file, target: self.config.ttl };
+            let change = TtlChange {
+                client: &client,
+                machine: &machine,
+                keepalive: &keepalive,
+                file: &file,
+                target: self.config.ttl,
+            };
             let change_ttl = async {
                 if let Some(saved) = &resumed {
                     change.run(saved).await;
@@ -183,7 +188,7 @@ impl Manager {
                 std::future::pending::<()>().await;
             };
             tokio::select! {
-                () = self.follow(&keeper) => {}
+                () = self.follow(&keepalive) => {}
                 () = change_ttl => {}
             }
         }
@@ -195,18 +200,18 @@ impl Manager {
     }
 
     /// Returns the machine's session, with its record if it was resumed.
-    async fn session(&self, boot_id: String) -> (Keeper, Option<SavedSession>) {
+    async fn session(&self, boot_id: String) -> (Keepalive, Option<SavedSession>) {
         // A machine without a boot ID gets a constant one, so that the cluster never concludes that it has rebooted.
         let boot_id = if boot_id == "-" { Incarnation::unknown_boot(&self.config.machine) } else { boot_id };
         let ttl_ms = u64::try_from(self.config.ttl.as_millis()).unwrap_or(u64::MAX);
-        let options = KeeperOptions::control_script();
+        let options = KeepaliveOptions::control_script();
         let previous = self.file.load(&boot_id);
         if let Some(saved) = &previous {
             let resume = resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), options);
             // The wait is bounded, because the servers must be stopped if the cluster does not respond in time.
-            if let Ok(Some(keeper)) = timeout(crate::limits::resume_timeout(self.config.ttl), resume).await {
-                info!(machine = %self.config.machine, session = %keeper.session(), "session resumed");
-                return (keeper, previous);
+            if let Ok(Some(keepalive)) = timeout(crate::limits::resume_timeout(self.config.ttl), resume).await {
+                info!(machine = %self.config.machine, session = %keepalive.session(), "session resumed");
+                return (keepalive, previous);
             }
         }
 
@@ -246,7 +251,7 @@ impl Manager {
                         "session opened at fence level F0: server deadlines are not enforced; if the machine is lost, \
                          failover waits for each server's `grace` or an operator's confirmation (LW0377)"
                     );
-                    return (Keeper::start_with(options, self.client.clone(), session, self.config.ttl, sent), None);
+                    return (Keepalive::start_with(options, self.client.clone(), session, self.config.ttl, sent), None);
                 }
                 Ok(other) => warn!(?other, "unexpected response while opening a session"),
                 Err(error) if last_warning.update(&error) => warn!(%error, "cannot open a session; retrying"),
@@ -257,7 +262,7 @@ impl Manager {
     }
 
     /// Carries out the orders, until the session ends or SSH has not responded for a TTL.
-    async fn follow(&mut self, keeper: &Keeper) {
+    async fn follow(&mut self, keepalive: &Keepalive) {
         let mut helpers = TaskSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         helpers.spawn(follow_views(self.client.another(), self.config.machine.clone(), publish));
@@ -266,7 +271,7 @@ impl Manager {
             self.config.poll.min(self.config.ttl / 3),
             self.probe_timeout(),
         ));
-        let mut session_status = keeper.session_status();
+        let mut session_status = keepalive.session_status();
         let began = Instant::now();
         let mut is_stopping = false;
         loop {
@@ -286,7 +291,7 @@ impl Manager {
             if left > budget {
                 is_stopping = false;
                 let view = views.borrow_and_update().clone();
-                self.reconcile(&view, keeper).await;
+                self.reconcile(&view, keepalive).await;
             } else if !is_stopping {
                 is_stopping = true;
                 warn!(machine = %self.config.machine, "cannot renew the session; stopping all servers");
@@ -302,7 +307,7 @@ impl Manager {
     }
 
     /// Starts or updates a controller for each order, and kills the servers that have none.
-    async fn reconcile(&mut self, view: &MachineView, keeper: &Keeper) {
+    async fn reconcile(&mut self, view: &MachineView, keepalive: &Keepalive) {
         if view.revision == Revision(0) {
             return;
         }
@@ -339,15 +344,15 @@ impl Manager {
                     });
                 }
                 Some(older) => drop(older.desired.send_replace(DesiredState::Kill)),
-                None => self.start_controller(order.server.clone(), order.token, desired, keeper.session_status()),
+                None => self.start_controller(order.server.clone(), order.token, desired, keepalive.session_status()),
             }
         }
 
-        self.end_surplus(view, keeper);
+        self.end_surplus(view, keepalive);
     }
 
     /// Kills the recorded servers that have no order, because they were moved or deleted in the meantime.
-    fn end_surplus(&mut self, view: &MachineView, keeper: &Keeper) {
+    fn end_surplus(&mut self, view: &MachineView, keepalive: &Keepalive) {
         let ordered: BTreeSet<_> = view.orders.iter().map(|order| &order.server).collect();
         for (server, token) in self.started_servers.tokens() {
             if ordered.contains(&server) || token.revision() > view.revision {
@@ -356,7 +361,7 @@ impl Manager {
             match self.controllers.get(&server) {
                 Some(controller) if *controller.desired.borrow() == DesiredState::Kill => {}
                 Some(controller) => drop(controller.desired.send_replace(DesiredState::Kill)),
-                None => self.start_controller(server, token, DesiredState::Kill, keeper.session_status()),
+                None => self.start_controller(server, token, DesiredState::Kill, keepalive.session_status()),
             }
         }
     }

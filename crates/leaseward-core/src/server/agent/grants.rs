@@ -13,7 +13,7 @@ use tracing::{debug, warn};
 
 use super::reconciler::Grants;
 use super::supervise::Supervise;
-use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::keepalive::{Keepalive, SessionStatus};
 
 /// A stopping agent waits at most this long for its last renewal.
 const LAST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(750);
@@ -44,15 +44,15 @@ pub(super) async fn extend_deadlines(supervisor: impl Supervise, mut status: wat
 }
 
 /// Renews the session of a stopping agent, so that its servers have a whole TTL for the next agent to start.
-pub(super) async fn renew_last(supervisor: &impl Supervise, keeper: &Keeper) {
-    let mut status = keeper.session_status();
+pub(super) async fn renew_last(supervisor: &impl Supervise, keepalive: &Keepalive) {
+    let mut status = keepalive.session_status();
     status.mark_unchanged();
-    keeper.renew_now();
+    keepalive.renew_now();
     let renewal = async {
         status.changed().await.ok();
         extend(supervisor, &mut status).await;
     };
-    if timeout((keeper.ttl() / 4).min(LAST_RENEWAL_TIMEOUT), renewal).await.is_err() {
+    if timeout((keepalive.ttl() / 4).min(LAST_RENEWAL_TIMEOUT), renewal).await.is_err() {
         debug!("timed out waiting for the last renewal");
     }
 }

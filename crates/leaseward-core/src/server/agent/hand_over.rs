@@ -25,7 +25,7 @@ use tracing::info;
 
 use super::grants::{extend_deadlines, retire};
 use crate::client::Client;
-use crate::client::keepalive::Keeper;
+use crate::client::keepalive::Keepalive;
 use crate::error::Error;
 use crate::machine::handle::Requests;
 use crate::machine::update_profile;
@@ -41,9 +41,14 @@ type Instance = (ServerName, FencingToken);
 
 /// Waits for a request to hand over, and then moves this machine's primaries to their replicas, so that no write is
 /// lost.
-pub(super) async fn prepare_hand_over(requests: &Requests, client: Client, machine: &MachineName, keeper: &Keeper) {
+pub(super) async fn prepare_hand_over(
+    requests: &Requests,
+    client: Client,
+    machine: &MachineName,
+    keepalive: &Keepalive,
+) {
     requests.hand_over_requested().await;
-    let hosts_service = keeper.session_status().borrow().held.keys().any(|lease| lease.service().is_some());
+    let hosts_service = keepalive.session_status().borrow().held.keys().any(|lease| lease.service().is_some());
     if hosts_service {
         step_down(&client, machine, None).await;
     }
@@ -76,13 +81,13 @@ impl<'a> HandOver<'a> {
     }
 
     /// Hands over all servers. `session` is the machine's session, if any, with the command that opened it.
-    pub(crate) async fn run(mut self, session: Option<(Keeper, OpenMachine)>) -> Result<(), String> {
+    pub(crate) async fn run(mut self, session: Option<(Keepalive, OpenMachine)>) -> Result<(), String> {
         // The stops begin before any request, so that an unreachable cluster cannot delay them.
         let servers = self.supervisor.status().await.map_err(|error| error.to_string())?;
         let live = servers.into_iter().filter(|server| server.phase != Phase::Over);
         self.stop(live.map(|server| (server.server, server.token)).collect());
         info!(servers = self.seen.len(), "handing over this machine's servers");
-        let Some((keeper, mut open)) = session else {
+        let Some((keepalive, mut open)) = session else {
             // Nothing extends the deadlines without a session, so no server waits for its dependents.
             self.out_of_time.cancel();
             return self.report().await;
@@ -91,8 +96,9 @@ impl<'a> HandOver<'a> {
         // A graceful stop can take longer than the TTL, so deadlines are still extended. If renewals fail, the last
         // third of the TTL is reserved for stopping all servers at once.
         let mut renewals = TaskSet::new();
-        renewals.spawn(extend_deadlines(self.supervisor.clone(), keeper.session_status()));
-        let (status, out_of_time, reserve) = (keeper.session_status(), self.out_of_time.clone(), keeper.ttl() / 3);
+        renewals.spawn(extend_deadlines(self.supervisor.clone(), keepalive.session_status()));
+        let (status, out_of_time, reserve) =
+            (keepalive.session_status(), self.out_of_time.clone(), keepalive.ttl() / 3);
         renewals.spawn(async move {
             let spare = || status.borrow().remaining().checked_sub(reserve);
             while let Some(spare) = spare() {
@@ -100,12 +106,16 @@ impl<'a> HandOver<'a> {
             }
             out_of_time.cancel();
         });
-        keeper.renew_now();
+        keepalive.renew_now();
 
         // The capacity is withdrawn before any end is reported, or the planner could send the servers back.
         open.profile.capacity = Some(0);
-        let withdraw =
-            update_profile(self.client.another(), Command::OpenMachine(open), keeper.session_status(), keeper.ttl());
+        let withdraw = update_profile(
+            self.client.another(),
+            Command::OpenMachine(open),
+            keepalive.session_status(),
+            keepalive.ttl(),
+        );
         let is_connected = self.client.within(REQUEST_TIMEOUT + self.client.allowance(), withdraw).await.is_some();
         if is_connected {
             // Otherwise their dependents would be started elsewhere while they still seem to run.
@@ -116,7 +126,7 @@ impl<'a> HandOver<'a> {
                 }
             }
             // Servers that were assigned, but not started yet.
-            self.stop(assigned(&keeper).await);
+            self.stop(assigned(&keepalive).await);
         }
 
         self.report().await?;
@@ -125,8 +135,8 @@ impl<'a> HandOver<'a> {
         }
 
         // A server of weight 0 fits any capacity, so it may have been sent back.
-        self.stop(assigned(&keeper).await);
-        self.write(Command::EndSession { session: keeper.session() }).await?;
+        self.stop(assigned(&keepalive).await);
+        self.write(Command::EndSession { session: keepalive.session() }).await?;
         self.report().await
     }
 
@@ -217,7 +227,13 @@ fn prerequisites(specs: &BTreeMap<ServerName, ServerSpec>, server: &ServerName) 
 }
 
 /// Returns the instances that the cluster has assigned to this session.
-async fn assigned(keeper: &Keeper) -> Vec<Instance> {
-    keeper.renewed(REQUEST_TIMEOUT).await;
-    keeper.session_status().borrow().held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect()
+async fn assigned(keepalive: &Keepalive) -> Vec<Instance> {
+    keepalive.renewed(REQUEST_TIMEOUT).await;
+    keepalive
+        .session_status()
+        .borrow()
+        .held
+        .iter()
+        .filter_map(|(lease, token)| Some((lease.server()?, *token)))
+        .collect()
 }

@@ -27,7 +27,7 @@ use super::units::OrderedUnits;
 use super::views::follow_views;
 use super::{RETRY_AFTER, held_mounts};
 use crate::client::Client;
-use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::keepalive::{Keepalive, SessionStatus};
 use crate::machine::readiness::Readiness;
 use crate::machine::reporter::Reporter;
 
@@ -41,7 +41,7 @@ pub struct LoopContext<'a, S> {
     /// The client of the session's renewals.
     pub client: &'a Client,
     /// The session.
-    pub keeper: &'a Keeper,
+    pub keepalive: &'a Keepalive,
     /// The machine's servers.
     pub supervisor: &'a S,
     /// The supervisor's events.
@@ -80,7 +80,7 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
     /// Begins to follow the machine's orders and renewals. `adopted` are the servers that already run.
     #[must_use]
     pub fn new(context: LoopContext<'a, S>, adopted: &[Adopted]) -> Self {
-        let LoopContext { machine, client, keeper, supervisor, .. } = context;
+        let LoopContext { machine, client, keepalive, supervisor, .. } = context;
         let ((publish, views), units) = (watch::channel(MachineView::default()), OrderedUnits::default());
         let extend = {
             let (supervisor, units) = (supervisor.clone(), units.clone());
@@ -92,24 +92,24 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
 
         // Separate tasks, so that a wait in this loop delays neither the polls nor the extension of deadlines.
         let mut helpers = TaskSet::new();
-        let reporter = Reporter { client: client.clone(), machine: machine.clone(), session: keeper.session() };
+        let reporter = Reporter { client: client.clone(), machine: machine.clone(), session: keepalive.session() };
         helpers.spawn(follow_views(
             client.sharing(),
             machine.clone(),
-            keeper.ttl(),
-            keeper.session_status(),
+            keepalive.ttl(),
+            keepalive.session_status(),
             publish,
             extend,
         ));
         helpers.spawn(held_mounts::follow(reporter, supervisor.clone(), views.clone()));
-        helpers.spawn(extend_deadlines(supervisor.clone(), keeper.session_status()));
+        helpers.spawn(extend_deadlines(supervisor.clone(), keepalive.session_status()));
 
         let (now, mut client_scans) = (Instant::now(), interval(CLIENTS_EVERY));
         client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             context,
-            reconciler: Reconciler::new(machine.clone(), keeper.session(), adopted, now),
-            status: keeper.session_status(),
+            reconciler: Reconciler::new(machine.clone(), keepalive.session(), adopted, now),
+            status: keepalive.session_status(),
             views,
             units,
             next_pass: now,
@@ -241,7 +241,7 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
                 let servers = supervisor.status().await.ok()?;
                 return servers.iter().all(|server| server.certificate.is_some()).then_some(Input::AllDead);
             }
-            Effect::RenewNow => self.context.keeper.renew_now(),
+            Effect::RenewNow => self.context.keepalive.renew_now(),
             Effect::Spawn(step) => self.spawn(step),
         }
         None
