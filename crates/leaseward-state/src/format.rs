@@ -10,9 +10,11 @@
 mod bad_version;
 mod failure;
 mod hook;
+mod ignore;
 mod kv_error;
 mod probe;
 mod reply;
+mod set_spec;
 mod spelling;
 mod status;
 mod storable;
@@ -20,5 +22,6 @@ mod stored_arguments;
 mod stored_as;
 pub(crate) mod withheld;
 
+pub use ignore::StoredIgnore;
 pub use spelling::Spelling;
 pub use storable::check_storable;

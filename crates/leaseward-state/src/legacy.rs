@@ -2,6 +2,5 @@
 //!
 //! Invariant: the list is closed. A new setting goes in its spec's extension (`extension.rs`).
 
-mod config_hook;
 mod markers;
 mod server_options;

@@ -10,6 +10,7 @@ pub(crate) mod exclude;
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use leaseward_state::config::links::Links;
+use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::limits::{IGNORES_MAX, SPEC_BYTES_MAX};
 
@@ -24,7 +25,7 @@ pub struct Patterns {
     /// The patterns as gitignore rules.
     rules: Option<Gitignore>,
     texts: Vec<String>,
-    /// The rule that is stored with the patterns.
+    /// The policy's rule for links.
     pub(crate) links: Links,
 }
 
@@ -42,7 +43,6 @@ impl Patterns {
     /// # Errors
     /// [`Error::Unusable`] for an invalid pattern.
     pub fn new(patterns: &[String]) -> Result<Self> {
-        let (links, patterns) = (Links::of(patterns), &Links::patterns_in(patterns));
         let globs = Self::anchored(patterns)?;
         let mut rules = rule_builder();
         for pattern in patterns {
@@ -52,9 +52,13 @@ impl Patterns {
         }
         Ok(Self {
             rules: Some(rules.build().map_err(|error| Error::unusable("`ignore`", error.to_string()))?),
-            links,
             ..globs
         })
+    }
+
+    /// Reads a policy's `ignore`, with its rule for links.
+    pub(crate) fn of(spec: &SetSpec) -> Result<Self> {
+        Ok(Self { links: spec.links, ..Self::new(&spec.ignore)? })
     }
 
     /// Reads patterns that match only from the top of the set. For `owner`, where a wider match would give files away.
@@ -83,7 +87,7 @@ impl Patterns {
             return Err(Error::unusable("the list is too long", reason));
         }
 
-        for pattern in Links::patterns_in(patterns).iter().filter(|pattern| !current.contains(pattern)) {
+        for pattern in patterns.iter().filter(|pattern| !current.contains(pattern)) {
             if pattern.starts_with('!') {
                 let reason = "a policy cannot negate a pattern: use narrower patterns, or `\\!` for a literal `!`";
                 return Err(invalid(pattern, reason));

@@ -126,10 +126,10 @@ pub struct ScanRules {
 }
 
 impl ScanRules {
-    /// Returns the rules of a policy with these values of `xattrs` and `ignore`, as stored.
+    /// Returns the rules of a policy with these values of `xattrs` and `links`.
     #[must_use]
-    pub fn new(xattrs: bool, ignore: &[String]) -> Self {
-        Self { xattrs, links: Links::of(ignore) }
+    pub fn new(xattrs: bool, links: Links) -> Self {
+        Self { xattrs, links }
     }
 
     /// Like [`scan`], with only the paths that `is_included` accepts. It must also accept their parent directories.

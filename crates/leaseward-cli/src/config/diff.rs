@@ -64,7 +64,7 @@ pub(super) async fn with_member(
 
     let policy = policy(session, set).await?;
     let installed = render::as_installed(session, (set, from), &policy, machine).await?;
-    let ignore = Patterns::new(&policy.stored_ignore()).map_err(refused)?;
+    let ignore = Patterns::new(&policy.ignore).map_err(refused)?;
     let mut published = entries(&installed.manifest);
     published.retain(|entry| !ignore.ignores(&entry.path));
     let mut files = differences(&published, &on_disk.entries);

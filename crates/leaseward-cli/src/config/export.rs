@@ -247,14 +247,14 @@ pub(super) async fn verify(
     }
 
     let local_path = leaseward_sync::resolve_source(dir).map_err(refused)?;
-    let ignored = Patterns::new(&policy.stored_ignore()).map_err(refused)?;
+    let ignored = Patterns::new(&policy.ignore).map_err(refused)?;
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));
     let excludes = Excludes::of_directory(dir, exclude).map_err(refused)?;
     listing.entries.retain(|entry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory));
 
     let root = local_path.clone();
-    let rules = ScanRules::new(xattrs, &policy.stored_ignore());
+    let rules = ScanRules::new(xattrs, policy.links());
     let ignore = policy.ignore.clone();
     let is_included = move |path: &str| !ignored.ignores(path) && excludes.keeps(&root, path);
     let scanned = spawn_blocking(move || rules.scan(&local_path, None, &is_included))

@@ -37,7 +37,7 @@ impl DanglingLinks {
         if entries.iter().all(|(_, target)| target.is_none()) {
             return dangling;
         }
-        let ignore = Patterns::new(&policy.stored_ignore()).unwrap_or_default();
+        let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
         let source = source.and_then(|source| source.canonicalize().ok());
         let tree: HashMap<_, _> = entries.iter().map(|entry| (installed_path(*entry, policy), entry.1)).collect();
         for entry in entries {

@@ -5,6 +5,7 @@
 use std::io::{IsTerminal as _, stdin};
 
 use leaseward_http::model::{ConfigSet, FileDiff, FileDiffKind, MemberSyncList, SetHookFile, SetPolicy, SyncPhase};
+use leaseward_state::server::Hook;
 use leaseward_state::text::counted;
 
 use super::diff::letter;
@@ -92,8 +93,8 @@ fn plan_lines(set: &str, version: u64, changes: &[FileDiff], policy: &SetPolicy)
     }
 
     let runs = |hook: &SetHookFile| {
-        let action = hook.action();
-        action.user.as_ref().map_or_else(|| action.to_string(), |user| format!("{action} (as {user})"))
+        let hook = Hook::from(hook);
+        hook.user.as_ref().map_or_else(|| hook.to_string(), |user| format!("{hook} (as {user})"))
     };
     if let Some(check) = &policy.check {
         lines.push(format!("Check command on each member: {}", runs(check)));

@@ -159,8 +159,8 @@ pub(super) async fn prepare_directory(
             let (policy, tree) = tokio::join!(policy_request, Tree::scan(from, ScanRules::default(), excludes.clone()));
             let policy = policy?;
             check_policy_key(set, &policy, None)?;
-            let rules = ScanRules::new(policy.xattrs, &policy.stored_ignore());
-            let excludes = skip_ignored_special_files(excludes, &policy.stored_ignore());
+            let rules = ScanRules::new(policy.xattrs, policy.links());
+            let excludes = skip_ignored_special_files(excludes, &policy.ignore);
             let is_outdated = rules != ScanRules::default() || tree.is_err() && !policy.ignore.is_empty();
             let tree = if is_outdated { Tree::scan(from, rules, excludes).await? } else { tree? };
             (tree, None, policy)
@@ -170,10 +170,10 @@ pub(super) async fn prepare_directory(
             let policy = policy_request.await?;
             check_policy_key(set, &policy, Some(key))?;
             let to = temp.path().join("tree");
-            let excludes = skip_ignored_special_files(excludes, &policy.stored_ignore());
+            let excludes = skip_ignored_special_files(excludes, &policy.ignore);
             TreeEncryptor::new(key, policy.xattrs, policy.overlays).excluding(excludes).directory(from, &to, "")?;
             (
-                Tree::scan(&to, ScanRules::new(policy.xattrs, &policy.stored_ignore()), Excludes::default()).await?,
+                Tree::scan(&to, ScanRules::new(policy.xattrs, policy.links()), Excludes::default()).await?,
                 Some(temp),
                 policy,
             )
@@ -228,7 +228,7 @@ pub(super) async fn prepare_directory(
     if !options.is_unpacked {
         upload.warn_about_owners(sealed.as_ref().map(|_| from), policy.owner.as_deref());
     }
-    checks::warn_about_paths(set, files(upload.tree()), &Patterns::new(&policy.stored_ignore()).unwrap_or_default());
+    checks::warn_about_paths(set, files(upload.tree()), &Patterns::new(&policy.ignore).unwrap_or_default());
 
     let (set, from) = (set.to_owned(), from.to_owned());
     let mut version = NewVersion { upload, parent, set, from, policy, origin, was_previewed: false, sealed };

@@ -45,7 +45,7 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
             let unpacked = temp.path().join("tree");
             let tar = archive::spooled(tar, temp.path())?;
             let policy = policy(session, &set).await?;
-            let ignore = Patterns::new(&policy.stored_ignore()).unwrap_or_default();
+            let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
             archive::unpack(&tar, &unpacked, policy.xattrs, &ignore)?;
             checks::warn_about_acls(&set, &archive::narrow_modes(&tar, &unpacked)?);
             publish_dir(session, &set, &unpacked, &options, message, if_version).await

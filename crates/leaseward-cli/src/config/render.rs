@@ -75,8 +75,7 @@ pub(super) async fn run(
             let from = resolve_source(&from).map_err(refused)?;
             let excludes = Excludes::of_directory(&from, &exclude).map_err(refused)?;
             let excludes = skip_ignored_special_files(excludes, &spec.ignore);
-            let scanned =
-                Tree::scan(&from, leaseward_sync::ScanRules::new(false, &spec.ignore), excludes).await?.scanned;
+            let scanned = Tree::scan(&from, leaseward_sync::ScanRules::new(false, spec.links), excludes).await?.scanned;
             (scanned.manifest().clone(), Some(scanned))
         }
     };

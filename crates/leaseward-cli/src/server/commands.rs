@@ -343,7 +343,7 @@ async fn warn_about_spec(session: &Session, name: &str, spec: &ServerSpec, is_un
         let Ok(policy) = session.api.get::<SetPolicy>(route.then("policy")).await else { continue };
         let policy = SetSpec::from(&policy);
         warnings.push(cwd_warning(name, spec, set, &policy));
-        if policy.reload.as_ref().and_then(|hook| hook.action().server).is_none_or(|server| server.as_str() == name) {
+        if policy.reload.as_ref().and_then(|hook| hook.server.as_ref()).is_none_or(|server| server.as_str() == name) {
             warnings.push(leaseward_core::internal::problems::reload_warning_among(
                 set,
                 &policy,
@@ -367,7 +367,7 @@ async fn warn_about_unit(session: &Session, name: &str, spec: &ServerFile, exist
 /// Warns if a server seems to run in a tree that each version replaces. Only members know the set's real directory.
 fn cwd_warning(name: &str, spec: &ServerSpec, set: &str, policy: &SetSpec) -> Option<String> {
     let cwd = spec.directory.as_ref().filter(|cwd| cwd.split('/').any(|part| part == set))?;
-    let is_restarted = policy.reload.as_ref().is_some_and(|hook| hook.action().restart);
+    let is_restarted = policy.reload.as_ref().is_some_and(|hook| hook.restart);
     (policy.layout == Layout::Tree && !is_restarted).then(|| {
         format!(
             "if `cwd` ({cwd}) is in the directory of config/{set}, server {name} sees a new version there only after a \

@@ -71,7 +71,7 @@ impl Specs {
     pub(crate) fn rollout_step_time(&self, policy: &SetPolicy) -> Duration {
         let set = SetSpec::from(policy);
         let hooks = [&set.check, &set.reload, &set.reload].into_iter().flatten().map(|hook| {
-            let server = hook.action().server.and_then(|name| self.servers.get(name.as_str()));
+            let server = hook.server.as_ref().and_then(|name| self.servers.get(name.as_str()));
             Duration::from_millis(hook.timeout_ms) + server.map_or(Duration::ZERO, |(spec, _)| cycle_time(spec))
         });
         hooks.sum::<Duration>() + Duration::from_millis(set.rollout.bake_ms)

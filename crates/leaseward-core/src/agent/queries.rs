@@ -18,6 +18,7 @@ use leaseward_raft::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::format::StoredIgnore;
 use leaseward_state::unit::check_unit_name;
 use leaseward_state::{Code, MachineName, ServerName, SetName};
 use leaseward_sync::format::frame;
@@ -138,7 +139,7 @@ impl QueryHandler {
         }
     }
 
-    fn tree(&mut self, set: SetName, ignore: &[String], only: Option<&[String]>, xattrs: bool) -> AgentQueryResult {
+    fn tree(&mut self, set: SetName, ignore: &StoredIgnore, only: Option<&[String]>, xattrs: bool) -> AgentQueryResult {
         if let Some(marker) = self.sets.note_of_secrets(&set) {
             let reason = "are decrypted and would be readable on every voter: publish them from a directory";
             let marker = marker.display();
@@ -149,8 +150,9 @@ impl QueryHandler {
         }
 
         let target = self.sets.dirs(&set).target;
-        let rules = ScanRules::new(xattrs, ignore);
-        let scanned = Patterns::new(ignore).and_then(|ignore| {
+        let (ignore, links) = ignore.read();
+        let rules = ScanRules::new(xattrs, links);
+        let scanned = Patterns::new(&ignore).and_then(|ignore| {
             rules.scan(&target, None, &|path| {
                 !ignore.ignores(path) && only.is_none_or(|only| only.iter().any(|listed| listed == path))
             })

@@ -222,7 +222,7 @@ impl PublishRequest {
         let excludes = skip_ignored_special_files(Excludes::of_directory(from, &self.exclude)?, &spec.ignore);
         let Some(key) = &self.key else {
             let mut scanned =
-                ScanRules::new(spec.xattrs, &spec.ignore).scan(from, None, &|path| excludes.keeps(from, path))?;
+                ScanRules::new(spec.xattrs, spec.links).scan(from, None, &|path| excludes.keeps(from, path))?;
             refuse_sealed(self.set.as_str(), from, scanned.manifest())?;
             let narrowed = if self.keeps_modes { Vec::new() } else { narrow_scanned(&mut scanned) };
             if let Some(first) = narrowed.first() {
@@ -234,7 +234,7 @@ impl PublishRequest {
         let temp = TempDir::create()?;
         let tree = temp.0.join("tree");
         TreeEncryptor::new(key, spec.xattrs, spec.overlays).excluding(excludes).directory(from, &tree, "")?;
-        Ok((ScanRules::new(spec.xattrs, &spec.ignore).scan(&tree, None, &|_| true)?, Some(temp)))
+        Ok((ScanRules::new(spec.xattrs, spec.links).scan(&tree, None, &|_| true)?, Some(temp)))
     }
 
     async fn edit(&self, path: &str, content: Option<Vec<u8>>) -> Result<u64> {

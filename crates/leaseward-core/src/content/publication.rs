@@ -138,7 +138,7 @@ impl QuorumContent {
 }
 
 fn allows_any_links(state: &State, only: Option<&SetName>) -> bool {
-    state.sets().any(|(name, set)| only.is_none_or(|only| only == name) && Links::of(&set.spec.ignore) == Links::Any)
+    state.sets().any(|(name, set)| only.is_none_or(|only| only == name) && set.spec.links == Links::Any)
 }
 
 /// Returns whether a delta was made for the version of this set that it names.

@@ -151,8 +151,8 @@ pub fn reload_warning_among<'a>(
     policy: &SetSpec,
     mut servers: impl Iterator<Item = (&'a str, &'a ServerSpec, bool)>,
 ) -> Option<String> {
-    let action = policy.reload.as_ref()?.action();
-    let Some(server) = &action.server else {
+    let reload = policy.reload.as_ref()?;
+    let Some(server) = &reload.server else {
         let (server, ..) = servers.find(|(_, spec, _)| spec.needs_sets.iter().any(|needed| needed == set))?;
         return Some(format!(
             "the reload of config/{set} runs outside server {server}, and also where that server is not running; \
@@ -168,7 +168,7 @@ pub fn reload_warning_among<'a>(
 
     let options = spec.options();
     let can_reload = is_unit || options.reload.is_some() || matches!(options.kind, ServerKind::Ocf(_));
-    (action.uses_own_reload() && !can_reload).then(|| {
+    (reload.uses_own_reload() && !can_reload).then(|| {
         format!("config/{set} cannot reload server {server}; add `reload` or `reload_signal` to the server's spec")
     })
 }

@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use leaseward_failover::predict::predict;
 use leaseward_failover::{InstancePlanner, InstanceRollout, InstanceSet, awaited_servers};
-use leaseward_state::config::hook::HookAction;
-use leaseward_state::config::spec::{SetHook, SetSpec};
+use leaseward_state::config::spec::SetSpec;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{HealthCheck, INSTANCE_SOAK, Probe, ServerExtension, ServerSpec, Wanted};
+use leaseward_state::server::{HealthCheck, Hook, INSTANCE_SOAK, Probe, ServerExtension, ServerSpec, Wanted};
 use leaseward_state::service::{
     Duty, DutyResult, MigrationPolicy, Position, ReplicaAction, ReplicaHook, ServiceAction, ServiceExtension,
     ServiceReport, ServiceSpec,
@@ -374,11 +373,10 @@ fn contradictions_are_refused() {
 
 #[test]
 fn config_set_reloads_the_local_instance() {
-    let mut action = HookAction::default();
-    action.server = Some(server("db"));
-    let spec = SetSpec { reload: Some(SetHook { command: action.stored(), timeout_ms: 1 }), ..SetSpec::default() };
+    let reload = Hook { server: Some(server("db")), ..Hook::new(Vec::new(), 1) };
+    let spec = SetSpec { reload: Some(reload), ..SetSpec::default() };
     let sent = Fixture::new().world.state.spec_for_member(&machine("m2"), &Arc::new(spec));
-    assert_eq!(sent.reload.as_ref().unwrap().action().server, Some(server("db.m2")));
+    assert_eq!(sent.reload.as_ref().unwrap().server, Some(server("db.m2")));
 }
 
 #[test]

@@ -131,7 +131,7 @@ impl Change {
         let (spec, extension) = &**stored;
         let [was, is] = [&*old.spec, spec].map(|it| (RenderInputs::of(0, it, &BTreeMap::new()), &it.members));
         let has_same_keys = state.set_extension(name).map_or(&[][..], |old| &old.keys) == extension.keys;
-        let restarted = spec.reload.as_ref().and_then(|hook| hook.action().server.filter(|_| hook.action().restart));
+        let restarted = spec.reload.as_ref().and_then(|hook| hook.server.clone().filter(|_| hook.restart));
         (was != is || !has_same_keys).then_some((name, restarted))
     }
 

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 
 use leaseward_state::ServerName;
 use leaseward_state::config::SetExtension;
-use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::links::Links;
-use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
-use leaseward_state::server::SignalName;
+use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetSpec};
+use leaseward_state::format::Spelling;
+use leaseward_state::server::{Hook, SignalName};
 use leaseward_state::text::HIDDEN;
 use serde::{Deserialize, Deserializer, Serialize, de};
 use utoipa::ToSchema;
@@ -119,28 +119,18 @@ pub struct SetHookFile {
     pub(crate) restart: Option<bool>,
 }
 
-impl SetHookFile {
-    /// Returns what the hook does.
-    #[must_use]
-    pub fn action(&self) -> HookAction {
-        let mut action = HookAction::default();
-        (action.argv, action.user, action.server) = (self.command.clone(), self.user.clone(), self.server.clone());
-        (action.signal, action.restart) = (self.signal.clone(), !is_off(&self.restart));
-        action
-    }
-}
-
-impl From<&SetHookFile> for SetHook {
+impl From<&SetHookFile> for Hook {
     fn from(file: &SetHookFile) -> Self {
-        Self { command: file.action().stored(), timeout_ms: file.timeout.millis() }
+        let SetHookFile { command, timeout, user, server, signal, restart } = file.clone();
+        Self { user, server, signal, restart: !is_off(&restart), ..Self::new(command, timeout.millis()) }
     }
 }
 
-impl From<&SetHook> for SetHookFile {
-    fn from(hook: &SetHook) -> Self {
-        let HookAction { argv, user, server, signal, restart, .. } = hook.action();
+impl From<&Hook> for SetHookFile {
+    fn from(hook: &Hook) -> Self {
+        let Hook { command, user, server, signal, restart, .. } = hook.clone();
         let timeout = Duration::from_millis(hook.timeout_ms);
-        Self { command: argv, timeout, user, server, signal, restart: restart.then_some(true) }
+        Self { command, timeout, user, server, signal, restart: restart.then_some(true) }
     }
 }
 
@@ -158,7 +148,7 @@ fn is_off(flag: &Option<bool>) -> bool {
     *flag != Some(true)
 }
 
-fn names_tree(check: &SetHook) -> bool {
+fn names_tree(check: &Hook) -> bool {
     check.command.iter().any(|word| word.contains("{tree}") || word == HIDDEN)
 }
 
@@ -269,8 +259,8 @@ impl From<&SetSpec> for SetPolicy {
                 DriftRule::Adopt => DriftMode::Adopt,
             },
             scan_each: Duration::from_millis(spec.scan_each_ms),
-            ignore: Links::patterns_in(&spec.ignore),
-            links: (Links::of(&spec.ignore) == Links::Any).then_some(LinksMode::Any),
+            ignore: spec.ignore.clone(),
+            links: (spec.links == Links::Any).then_some(LinksMode::Any),
             overlays: spec.overlays,
             templates: spec.templates,
             keys: Vec::new(),
@@ -307,7 +297,9 @@ impl From<&SetPolicy> for SetSpec {
                 DriftMode::Adopt => DriftRule::Adopt,
             },
             scan_each_ms: file.scan_each.millis(),
-            ignore: file.stored_ignore(),
+            ignore: file.ignore.clone(),
+            links: file.links(),
+            ignore_spelling: Spelling::default(),
             overlays: file.overlays,
             templates: file.templates,
             key: file.key.clone(),
@@ -386,13 +378,6 @@ impl SetPolicy {
         if is_inside(&self.links) { Links::Inside } else { Links::Any }
     }
 
-    /// Returns the `ignore` list in the form that the state and the scanner take.
-    #[must_use]
-    pub fn stored_ignore(&self) -> Vec<String> {
-        let marker = (self.links() == Links::Any).then(|| Links::STORED_ANY.to_owned());
-        Links::patterns_in(&self.ignore).into_iter().chain(marker).collect()
-    }
-
     /// Reads the TOML form.
     ///
     /// # Errors
@@ -402,8 +387,10 @@ impl SetPolicy {
     }
 
     pub(crate) fn validate(&self) -> Result<(), Box<Problem>> {
-        let validate = |name, hook: &Option<SetHookFile>| hook.iter().try_for_each(|it| it.action().validate(name));
-        validate("check", &self.check).and_then(|()| validate("reload", &self.reload)).map_err(invalid)
+        let validate =
+            |name, hook: &Option<SetHookFile>| hook.iter().try_for_each(|it| Hook::from(it).validate_for_set(name));
+        validate("check", &self.check).and_then(|()| validate("reload", &self.reload)).map_err(invalid)?;
+        SetSpec::from(self).check_storable().map_err(invalid)
     }
 
     /// Writes the TOML form. An unset key appears as a comment with an example.

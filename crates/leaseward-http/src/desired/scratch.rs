@@ -66,7 +66,7 @@ impl Scratch {
             }
             Spec::Set(file) => {
                 file.validate()?;
-                let current = if let Some(Spec::Set(live)) = live { live.stored_ignore() } else { Vec::new() };
+                let current = if let Some(Spec::Set(live)) = live { live.ignore.clone() } else { Vec::new() };
                 let (spec, extension) = file.to_checked(&current)?;
                 let set = parse(name)?;
                 let stored = state.set_extension(&set);

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::config::links::Links;
 use leaseward_state::config::program::{ProgramReport, ProgramSync, RejectedVersion};
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::rollout::{Pin, RolloutStep};
-use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
+use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetSpec};
 use leaseward_state::event::RolloutChange;
+use leaseward_state::format::{Spelling, StoredIgnore};
+use leaseward_state::server::Hook;
 
 use leaseward_state::{Revision, UnixMillis};
 
@@ -19,7 +22,7 @@ pub(crate) fn terms() -> RenderInputs {
         overlays: true,
         templates: false,
         owner: Some("www".into()),
-        ignore: vec!["*.log".into()],
+        ignore: StoredIgnore::new(&["*.log".into()], Links::Inside),
         labels: BTreeMap::from([("zone".into(), "a".into())]),
     }
 }
@@ -38,7 +41,7 @@ pub(crate) fn pin() -> Pin {
 }
 
 pub(crate) fn set_spec() -> SetSpec {
-    let hook = SetHook { command: vec!["nginx".into(), "-t".into()], timeout_ms: 1000 };
+    let hook = Hook::new(vec!["nginx".into(), "-t".into()], 1000);
     SetSpec {
         members: BTreeMap::from([("zone".into(), "a".into())]),
         layout: Layout::Files,
@@ -47,6 +50,8 @@ pub(crate) fn set_spec() -> SetSpec {
         drift: DriftRule::Repair,
         scan_each_ms: 1000,
         ignore: vec!["*.pid".into()],
+        links: Links::Inside,
+        ignore_spelling: Spelling::default(),
         overlays: true,
         templates: true,
         key: Some("k".into()),

@@ -9,6 +9,8 @@ use leaseward_raft::net::wire::{
     VersionOrder, Welcome,
 };
 use leaseward_state::config::Digest;
+use leaseward_state::config::links::Links;
+use leaseward_state::format::StoredIgnore;
 use leaseward_state::order::{Action, Order};
 use leaseward_state::{Reply, Revision, SessionId};
 
@@ -150,7 +152,12 @@ pub(crate) fn agent_query_kinds() -> Vec<AgentQueryKind> {
     };
     vec![
         AgentQueryKind::Printed { server: server(), lines: 10 },
-        AgentQueryKind::Tree { set: set(), ignore: vec!["*.pid".into()], only: Some(vec!["a".into()]), xattrs: true },
+        AgentQueryKind::Tree {
+            set: set(),
+            ignore: StoredIgnore::new(&["*.pid".into()], Links::Inside),
+            only: Some(vec!["a".into()]),
+            xattrs: true,
+        },
         AgentQueryKind::Pieces { set: set(), digests: vec![Digest([5; 32])] },
         AgentQueryKind::identify(),
         act(ServerAction::Exec { argv: vec!["id".into()], timeout_ms: 5 }),

@@ -5,7 +5,6 @@ use crate::access::Role;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::command::named::NamedCommand;
 use crate::config::links::Links;
-use crate::config::spec::SetHook;
 use crate::feature::{
     ANY_LINKS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SAFEGUARDS, SERVER_OPTIONS, TIMERS_AND_SERVICES,
 };
@@ -169,10 +168,8 @@ impl Command {
             Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes.is_some()) => {
                 HOOK_SUCCESS_CODES
             }
-            Self::PutSet { spec, .. } if Links::of(&spec.ignore) == Links::Any => ANY_LINKS,
-            Self::PutSet { spec, .. } if spec.check.iter().chain(&spec.reload).any(SetHook::has_options) => {
-                SERVER_OPTIONS
-            }
+            Self::PutSet { spec, .. } if spec.links == Links::Any => ANY_LINKS,
+            Self::PutSet { spec, .. } if spec.has_hook_options() => SERVER_OPTIONS,
             Self::Atomic { commands, .. } => commands.iter().map(Self::feature_level).max().unwrap_or(0),
             _ => 0,
         }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::spec::{Layout, SetSpec};
+use crate::format::StoredIgnore;
 use crate::token::SessionId;
 
 /// The inputs with which a member rendered and scanned its files.
@@ -25,8 +26,8 @@ pub struct RenderInputs {
     pub templates: bool,
     /// [`SetSpec::owner`].
     pub owner: Option<String>,
-    /// [`SetSpec::ignore`].
-    pub ignore: Vec<String>,
+    /// [`SetSpec::ignore`] and [`SetSpec::links`].
+    pub ignore: StoredIgnore,
     /// The labels of the machine; none where no file is made from them.
     pub labels: BTreeMap<String, String>,
 }
@@ -41,7 +42,7 @@ impl RenderInputs {
             overlays: spec.overlays,
             templates: spec.templates,
             owner: spec.owner.clone(),
-            ignore: spec.ignore.clone(),
+            ignore: spec.stored_ignore(),
             labels: if spec.overlays || spec.templates { labels.clone() } else { BTreeMap::new() },
         }
     }

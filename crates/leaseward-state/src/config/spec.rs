@@ -7,23 +7,26 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::links::Links;
+use crate::format::Spelling;
 use crate::limits::{
     CANDIDATES_MAX, HOOK_MS_MAX, IGNORES_MAX, SCAN_INTERVAL_MS, SCAN_INTERVAL_MS_MIN, SPEC_BYTES_MAX, TEXT_BYTES_MAX,
     VERSIONS_KEPT_DEFAULT, VERSIONS_KEPT_MAX,
 };
 use crate::refusal::Refusal;
+use crate::server::Hook;
 
 /// The policy of a config set.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetSpec {
     /// Machines that have all of these labels are its members; empty: every machine.
     pub members: BTreeMap<String, String>,
     /// How a version is installed on a member's disk.
     pub layout: Layout,
     /// Runs on each member against the whole new version before it is live; a failure leaves the old one.
-    pub check: Option<SetHook>,
+    pub check: Option<Hook>,
     /// Runs on each member after a version is live; after a failure the member goes back to the old one.
-    pub reload: Option<SetHook>,
+    pub reload: Option<Hook>,
     /// How drifted files are handled.
     pub drift: DriftRule,
     /// The interval between drift scans, in milliseconds.
@@ -31,6 +34,10 @@ pub struct SetSpec {
     /// Patterns (`*`, `?`, `**`) for paths that programs write themselves. These are neither drift nor deleted. A
     /// version installs such a path only if it is missing, or unchanged since an earlier version installed it.
     pub ignore: Vec<String>,
+    /// Where the set's symbolic links may lead.
+    pub links: Links,
+    /// How `ignore` and `links` were stored.
+    pub ignore_spelling: Spelling,
     /// Whether paths below `@label=value/` and `@machine=name/` are laid over the rest where they match.
     pub overlays: bool,
     /// Whether files whose names end in `.tmpl` are filled in from the machine's name and labels.
@@ -65,6 +72,8 @@ impl Default for SetSpec {
             drift: DriftRule::Report,
             scan_each_ms: SCAN_INTERVAL_MS,
             ignore: Vec::new(),
+            links: Links::Inside,
+            ignore_spelling: Spelling::default(),
             overlays: false,
             templates: false,
             key: None,
@@ -87,15 +96,6 @@ pub enum Layout {
     /// Each file is replaced in place, from a journal: for directories that are shared with other files, and
     /// for programs that hold on to a directory.
     Files,
-}
-
-/// A program that a member runs for a set.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetHook {
-    /// The program and its arguments, after any settings that [`SetHook::action`] reads. No shell.
-    pub command: Vec<String>,
-    /// The time after which the hook's process tree is killed, in milliseconds.
-    pub timeout_ms: u64,
 }
 
 /// How drifted files are handled.
@@ -176,11 +176,11 @@ impl SetSpec {
         let refuse = |reason: String| Err(Refusal::Invalid(reason));
         for (name, hook) in [("check", &self.check), ("reload", &self.reload)] {
             let Some(hook) = hook else { continue };
-            hook.action().validate(name).map_err(Refusal::Invalid)?;
+            hook.validate_for_set(name).map_err(Refusal::Invalid)?;
             if hook.timeout_ms == 0 || hook.timeout_ms > HOOK_MS_MAX {
                 return refuse(format!("`{name}.timeout` must be between 1 ms and {} s", HOOK_MS_MAX / 1000));
             }
-            if hook.command.iter().map(String::len).sum::<usize>() > TEXT_BYTES_MAX {
+            if Self::stored_hook_len(hook) > TEXT_BYTES_MAX {
                 return refuse(format!("`{name}.command` has more than {TEXT_BYTES_MAX} bytes"));
             }
         }
@@ -190,7 +190,8 @@ impl SetSpec {
                 "`scan_each` must be at least {SCAN_INTERVAL_MS_MIN} ms, because each scan checks every file"
             ));
         }
-        if self.ignore.len() > IGNORES_MAX || self.members.len() > CANDIDATES_MAX {
+        let ignore = self.stored_ignore();
+        if ignore.entries().len() > IGNORES_MAX || self.members.len() > CANDIDATES_MAX {
             return refuse(format!(
                 "`ignore` takes at most {IGNORES_MAX} patterns, and `members` at most {CANDIDATES_MAX} labels"
             ));
@@ -207,7 +208,7 @@ impl SetSpec {
             ));
         }
 
-        let text_bytes = self.ignore.iter().map(String::len).sum::<usize>()
+        let text_bytes = ignore.entries().iter().map(String::len).sum::<usize>()
             + self.members.iter().chain(&self.rollout.canary_labels).map(|(k, v)| k.len() + v.len()).sum::<usize>()
             + self.owner.as_ref().map_or(0, String::len)
             + self.key.as_ref().map_or(0, String::len);

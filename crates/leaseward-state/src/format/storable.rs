@@ -18,6 +18,7 @@ pub fn check_storable(command: &Command) -> Result<(), String> {
             check_storable(command)
         }
         Command::PutServer { spec, .. } => spec.check_storable(),
+        Command::PutSet { spec, .. } => spec.check_storable(),
         _ => Ok(()),
     }
 }

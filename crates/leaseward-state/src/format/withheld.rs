@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use crate::config::spec::{SetHook, SetSpec};
+use crate::config::spec::SetSpec;
 use crate::name::{ServerName, ServiceName, SetName, TimerName};
-use crate::server::{ServerOptions, ServerSpec};
+use crate::server::{Hook, ServerOptions, ServerSpec};
 use crate::service::ServiceSpec;
 use crate::timer::TimerSpec;
 
@@ -45,7 +45,7 @@ impl OrderedSpec<'_> {
             }
             Self::Service(_, spec) => Arc::make_mut(spec).activate = command,
             Self::Timer(_, spec) => Arc::make_mut(spec).command = command,
-            Self::Set(_, spec) => Arc::make_mut(spec).check = Some(SetHook { command, timeout_ms: 1_000 }),
+            Self::Set(_, spec) => Arc::make_mut(spec).check = Some(Hook::new(command, 1_000)),
         }
     }
 

@@ -1,13 +1,10 @@
 //! Settings that are stored as a special value of another field.
 //!
-//! - `links = "any"` is an `ignore` pattern that matches no path. A member of an earlier release rejects a version with
-//!   such links.
 //! - A machine's effective labels reach its agent in the `members` of a config policy.
 //! - An unreadable boot ID is a prefix of the boot ID.
 
 use std::collections::BTreeMap;
 
-use crate::config::links::Links;
 use crate::config::spec::SetSpec;
 use crate::name::MachineName;
 use crate::session::Incarnation;
@@ -15,23 +12,6 @@ use crate::session::Incarnation;
 /// Marks the `members` of an order as the machine's effective labels. Agents have no other use for that field, and the
 /// wire format of an order cannot grow.
 const ORDER_MARKER: &str = "leaseward=labels";
-
-impl Links {
-    /// The entry of `ignore` that stands for [`Links::Any`].
-    pub const STORED_ANY: &str = "links//any";
-
-    /// Reads the rule from a policy's stored `ignore` list.
-    #[must_use]
-    pub fn of(ignore: &[String]) -> Self {
-        if ignore.iter().any(|pattern| pattern == Self::STORED_ANY) { Self::Any } else { Self::Inside }
-    }
-
-    /// Returns the patterns of a stored `ignore` list, without this rule.
-    #[must_use]
-    pub fn patterns_in(ignore: &[String]) -> Vec<String> {
-        ignore.iter().filter(|pattern| *pattern != Self::STORED_ANY).cloned().collect()
-    }
-}
 
 impl SetSpec {
     /// Returns the labels to render with, if [`crate::State::spec_for_member`] added them.

@@ -7,7 +7,7 @@ use super::Machine;
 use super::disk::DiskFault;
 use super::drain::{DrainOutcome, DrainProgress};
 use super::host::HostConflict;
-use crate::config::spec::{SetHook, SetSpec};
+use crate::config::spec::SetSpec;
 use crate::label::LabelSources;
 use crate::name::MachineName;
 use crate::network::{FaultyLink, NetworkReport};
@@ -77,12 +77,11 @@ impl State {
             Some(sources) => Arc::new(spec.with_ordered_labels(sources.effective())),
             None => Arc::clone(spec),
         };
-        let mut action = spec.reload.as_ref().map(SetHook::action).unwrap_or_default();
-        if let Some(local) = action.server.as_ref().and_then(|server| self.instance_on(server, name))
+        let server = spec.reload.as_ref().and_then(|reload| reload.server.as_ref());
+        if let Some(local) = server.and_then(|server| self.instance_on(server, name)).cloned()
             && let Some(reload) = &mut Arc::make_mut(&mut spec).reload
         {
-            action.server = Some(local.clone());
-            reload.command = action.stored();
+            reload.server = Some(local);
         }
         spec
     }

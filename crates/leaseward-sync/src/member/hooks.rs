@@ -22,8 +22,7 @@ use std::time::Duration;
 
 use leaseward_os::{Account, Tail, clean_command, exits_within, kill_group, one_line};
 use leaseward_state::Failure;
-use leaseward_state::config::hook::HookAction;
-use leaseward_state::config::spec::SetHook;
+use leaseward_state::server::Hook;
 use leaseward_state::text::program_name;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -40,7 +39,7 @@ const TREE: &str = "{tree}";
 
 /// One invocation of a hook.
 pub(crate) struct Run<'a> {
-    pub(crate) hook: &'a SetHook,
+    pub(crate) hook: &'a Hook,
     pub(crate) environment: BTreeMap<&'static str, String>,
     /// The set's directory.
     pub(crate) target: &'a Path,
@@ -59,22 +58,22 @@ impl Run<'_> {
         self.hook.command.iter().any(|argument| argument.contains(TREE))
     }
 
-    /// Returns the hook's action with `{tree}` expanded.
-    fn action(&self) -> HookAction {
-        let (mut action, tree) = (self.hook.action(), self.tree.display().to_string());
-        action.argv.iter_mut().for_each(|argument| *argument = argument.replace(TREE, &tree));
-        action
+    /// Returns the hook with `{tree}` expanded.
+    fn expanded(&self) -> Hook {
+        let tree = self.tree.display().to_string();
+        let command = self.hook.command.iter().map(|argument| argument.replace(TREE, &tree)).collect();
+        Hook { command, ..self.hook.clone() }
     }
 
     /// Runs a reload, in the context of its server if it names one. Blocks, on a blocking thread of the runtime.
     pub(crate) fn reload(&self, servers: &dyn Servers) -> Result<(), Failure> {
-        let action = self.action();
-        let Some(server) = action.server.clone() else { return self.run_to_end() };
+        let hook = self.expanded();
+        let Some(server) = hook.server.clone() else { return self.run_to_end() };
         let paths = ["LEASEWARD_TREE", "LEASEWARD_TARGET"].map(|key| (key, self.target.display().to_string()));
         let variables = self.environment.clone().into_iter().chain(paths);
         let environment = variables.map(|(key, value)| (key.to_owned(), value)).collect();
-        let (name, timeout) = (action.to_string(), Duration::from_millis(self.hook.timeout_ms));
-        let reloading = servers.reload(ServerReload { server, action, environment, timeout });
+        let (name, timeout) = (hook.to_string(), Duration::from_millis(self.hook.timeout_ms));
+        let reloading = servers.reload(ServerReload { server, hook, environment, timeout });
         tokio::runtime::Handle::current().block_on(reloading).map_err(|cause| self.failure(&name, &cause))
     }
 
@@ -99,7 +98,7 @@ impl Run<'_> {
     pub(crate) fn run_while(&self, is_awaited: &dyn Fn() -> bool) -> Result<bool, Failure> {
         let tree = self.tree.display().to_string();
         let names_tree = self.names_tree();
-        let HookAction { argv, user, .. } = self.action();
+        let Hook { command: argv, user, .. } = self.expanded();
         let program = program_name(&argv);
         let not_started = |reason: &dyn std::fmt::Display| format!("{program}: {reason}");
 
@@ -273,7 +272,7 @@ mod tests {
     const TIMEOUT_MS: u64 = 20_000;
 
     fn run(command: &[&str], timeout_ms: u64, target: &Path, tree: &Path) -> Result<(), String> {
-        let hook = SetHook { command: command.iter().map(|argument| (*argument).to_owned()).collect(), timeout_ms };
+        let hook = Hook::new(command.iter().map(|argument| (*argument).to_owned()).collect(), timeout_ms);
         let environment = BTreeMap::from([("LEASEWARD_SET", "app".to_owned())]);
         let state = tempfile::tempdir().unwrap();
         Run { hook: &hook, environment, target, tree, state_dir: state.path(), is_secret: false }
@@ -296,7 +295,7 @@ mod tests {
         assert!(run(&["/nonexistent"], 200, root, root).is_err());
         // The output of an encrypted set's hook is withheld.
         let argv = ["sh", "-c", "printf 'line %s: hunter2' 1; exit 1"];
-        let hook = SetHook { command: argv.map(str::to_owned).into(), timeout_ms: TIMEOUT_MS };
+        let hook = Hook::new(argv.map(str::to_owned).into(), TIMEOUT_MS);
         let state = tempfile::tempdir().unwrap();
         let state_dir = state.path();
         let secret =

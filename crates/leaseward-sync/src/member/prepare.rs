@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 
-use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, InputReads, ManifestNode, SetStep};
 use leaseward_state::name::SetName;
@@ -91,7 +90,7 @@ impl Member {
         let local_blobs = LocalBlobs(Arc::clone(&fetch.source));
         if !render::is_needed(&self.spec) {
             let (manifest, is_all_local) = fetch.version(want).await?;
-            let links = Links::of(&self.spec.ignore);
+            let links = self.spec.links;
             for entry in &manifest.entries {
                 if let ManifestNode::Symlink { target } = &entry.node {
                     links.check(&entry.path, target).map_err(Error::from)?;

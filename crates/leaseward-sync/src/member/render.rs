@@ -9,7 +9,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 
@@ -210,7 +209,7 @@ pub(crate) fn render(
 
     rendered.manifest.xattrs = xattrs;
     rendered.manifest.entries = tree.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
-    crate::format::manifest::check_with(&rendered.manifest, Links::of(&spec.ignore))?;
+    crate::format::manifest::check_with(&rendered.manifest, spec.links)?;
     Ok(rendered)
 }
 

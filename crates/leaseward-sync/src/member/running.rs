@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use leaseward_state::config::SetStep;
-use leaseward_state::config::spec::SetHook;
+use leaseward_state::server::Hook;
 use tokio::sync::watch;
 
 use crate::limits::COMMAND_BYTES_SHOWN;
@@ -26,8 +26,8 @@ pub(crate) struct Running {
 
 impl Running {
     /// Marks a hook as running until the guard is dropped.
-    pub(crate) fn begin(&self, step: SetStep, hook: &SetHook) -> Guard<'_> {
-        let mut command = hook.action().to_string();
+    pub(crate) fn begin(&self, step: SetStep, hook: &Hook) -> Guard<'_> {
+        let mut command = hook.to_string();
         if command.len() > COMMAND_BYTES_SHOWN {
             command.truncate(command.floor_char_boundary(COMMAND_BYTES_SHOWN));
             command.push('…');

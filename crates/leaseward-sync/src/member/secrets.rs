@@ -10,7 +10,6 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_os::spawn_blocking;
-use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::{Layout, SetSpec};
 
 use super::inside;
@@ -47,7 +46,7 @@ pub(super) fn mark(dirs: &SetDirs) -> Result<()> {
 /// Removes the marker if a directory without drift can hold no old secrets. That excludes the files layout and sets
 /// with ignored paths, where other files survive a switch. A leftover marker only prevents drift from being adopted.
 pub(super) async fn unmark_if_plain(state_dir: &Path, spec: &SetSpec) {
-    if spec.key.is_none() && spec.layout == Layout::Tree && Links::patterns_in(&spec.ignore).is_empty() {
+    if spec.key.is_none() && spec.layout == Layout::Tree && spec.ignore.is_empty() {
         let marker = state_dir.join(NAME);
         // Even a failing removal waits for a frozen file system.
         spawn_blocking(move || marker.exists().then(|| std::fs::remove_file(marker))).await.ok();

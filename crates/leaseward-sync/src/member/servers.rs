@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::pin::Pin;
 use std::time::Duration;
 
-use leaseward_state::config::hook::HookAction;
+use leaseward_state::server::Hook;
 use leaseward_state::{Failure, ServerName};
 
 /// A reload of a server, requested after the set's files have switched.
@@ -14,7 +14,7 @@ pub struct ServerReload {
     /// The server that the set's `reload.server` names.
     pub server: ServerName,
     /// How to reload it. `{tree}` is already expanded.
-    pub action: HookAction,
+    pub hook: Hook,
     /// The hook's variables.
     pub environment: BTreeMap<String, String>,
     /// The hook's timeout.

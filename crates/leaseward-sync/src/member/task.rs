@@ -27,9 +27,10 @@ use std::time::Duration;
 use leaseward_os::Backoff;
 use leaseward_state::Failure;
 use leaseward_state::config::render_inputs::RenderInputs;
-use leaseward_state::config::spec::{DrainRule, SetHook, SetSpec};
+use leaseward_state::config::spec::{DrainRule, SetSpec};
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
+use leaseward_state::server::Hook;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -90,7 +91,7 @@ struct FailedReload {
     /// The attempt and render inputs. With others, the version's files may load.
     terms: RenderInputs,
     /// The reload hook. Another hook may succeed.
-    reload: Option<SetHook>,
+    reload: Option<Hook>,
     /// The digest of the rendered manifest, if the templates read the cluster.
     files: Option<Digest>,
     why: Failure,

@@ -27,7 +27,7 @@ pub struct Excludes {
     special: Patterns,
 }
 
-/// Also leaves out the sockets, pipes and devices that match a policy's `ignore`, as stored.
+/// Also leaves out the sockets, pipes and devices that match a policy's `ignore`.
 #[must_use]
 pub fn skip_ignored_special_files(excludes: Excludes, ignore: &[String]) -> Excludes {
     Excludes { special: Patterns::new(ignore).unwrap_or_default(), ..excludes }

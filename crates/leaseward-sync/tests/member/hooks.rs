@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use leaseward_state::config::SyncState;
-use leaseward_state::config::spec::{DrainRule, Layout, SetHook};
+use leaseward_state::config::spec::{DrainRule, Layout};
+use leaseward_state::server::Hook;
 use leaseward_sync::limits::UNDONE_AT_ONCE;
 use leaseward_test_support::left_out;
 
@@ -33,13 +34,13 @@ async fn failed_check_keeps_the_old_version_and_is_retried() {
 }
 
 /// Returns a check that logs each file it runs on, and hangs on a bad one while `hangs` exists.
-fn hanging(fixture: &Fixture) -> Option<SetHook> {
+fn hanging(fixture: &Fixture) -> Option<Hook> {
     let (runs, hangs) = (fixture.path("runs"), fixture.temp.path().join("hangs"));
     fs::write(&hangs, "").unwrap();
     let (runs, hangs) = (runs.display(), hangs.display());
     let text =
         format!("cat {{tree}}/a >> {runs}; while grep -q bad {{tree}}/a && test -e {hangs}; do sleep 0.05; done");
-    script(&text).map(|hook| SetHook { timeout_ms: 3_600_000, ..hook })
+    script(&text).map(|hook| Hook { timeout_ms: 3_600_000, ..hook })
 }
 
 #[tokio::test]

@@ -18,7 +18,8 @@ use std::fs;
 use std::time::Duration;
 
 use leaseward_state::config::SyncState;
-use leaseward_state::config::spec::{DriftRule, Layout, SetHook};
+use leaseward_state::config::spec::{DriftRule, Layout};
+use leaseward_state::server::Hook;
 use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::{MemberConfig, Report, WantedVersion};
 use leaseward_sync::{Facts, digest_of};
@@ -155,11 +156,11 @@ async fn sets_are_independent_and_unwanted_sets_are_untouched() {
     fixture.stop().await;
 }
 
-fn hook(argv: &[&str]) -> Option<SetHook> {
-    Some(SetHook { command: argv.iter().map(|argument| (*argument).to_owned()).collect(), timeout_ms: 10_000 })
+fn hook(argv: &[&str]) -> Option<Hook> {
+    Some(Hook::new(argv.iter().map(|argument| (*argument).to_owned()).collect(), 10_000))
 }
 
-fn script(text: &str) -> Option<SetHook> {
+fn script(text: &str) -> Option<Hook> {
     hook(&["sh", "-c", text])
 }
 

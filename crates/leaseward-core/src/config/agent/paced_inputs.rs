@@ -28,12 +28,12 @@ impl InputSource for PacedInputs {
 
     fn acquire_slot<'a>(&'a self, spec: &'a SetSpec) -> DrainSlotFuture<'a> {
         Box::pin(async move {
-            let action = spec.reload.as_ref()?.action();
+            let reload = spec.reload.as_ref()?;
             let slot_count = spec.rollout.max_unavailable;
-            if !action.restart && slot_count == 0 {
+            if !reload.restart && slot_count == 0 {
                 return None;
             }
-            if let Some(server) = &action.server
+            if let Some(server) = &reload.server
                 && let Ok(reports) = self.supervisor.status().await
                 && reports.iter().all(|report| report.server != *server || matches!(report.phase, Phase::Over))
             {

@@ -35,7 +35,7 @@ impl std::fmt::Debug for Reloader {
 impl Servers for Reloader {
     fn reload(&self, reload: ServerReload) -> ReloadFuture<'_> {
         Box::pin(async move {
-            let ServerReload { server, action, environment, timeout, .. } = reload;
+            let ServerReload { server, hook, environment, timeout, .. } = reload;
             let Some(token) = self.bounded(self.outdated(&server)).await?.map_err(|error| error.to_string())? else {
                 return Ok(());
             };
@@ -43,14 +43,14 @@ impl Servers for Reloader {
                 return Err("the server is suspended; resume it, then run `leaseward config sync`".into());
             }
 
-            let outcome = if action.restart {
+            let outcome = if hook.restart {
                 self.bounded(step_down(&self.client, &self.machine, Some(&server))).await?;
                 self.bounded(self.supervisor.restart_in_place(&server, token)).await?
-            } else if action.argv.is_empty() {
-                self.supervisor.reload(&server, token, action.signal.map(Reload::Signal), timeout).await
+            } else if hook.command.is_empty() {
+                self.supervisor.reload(&server, token, hook.signal.map(Reload::Signal), timeout).await
             } else {
-                let mut exec = Exec::new(action.argv, timeout).env(environment);
-                if let Some(user) = action.user {
+                let mut exec = Exec::new(hook.command, timeout).env(environment);
+                if let Some(user) = hook.user {
                     exec = exec.user(user);
                 }
                 match self.supervisor.exec(&server, token, exec).await {

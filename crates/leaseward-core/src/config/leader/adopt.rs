@@ -93,7 +93,7 @@ impl QuorumContent {
         };
         let request = AgentQueryKind::Tree {
             set: set.clone(),
-            ignore: config_set.spec.ignore.clone(),
+            ignore: config_set.spec.stored_ignore(),
             only,
             xattrs: config_set.spec.xattrs,
         };

@@ -91,7 +91,7 @@ async fn change(
             return Err(problem::of(Code::Invalid, detail).into());
         }
         if let Some(target) = &change.target {
-            let links = state.set(&set).map_or(Links::Inside, |set| Links::of(&set.spec.ignore));
+            let links = state.set(&set).map_or(Links::Inside, |set| set.spec.links);
             links.check(path, target).map_err(|bad| problem::of(Code::UnusableEntry, bad.to_string()))?;
         }
         apply(&mut edit, change)?;

@@ -157,7 +157,7 @@ impl<'a> Member<'a> {
 
     async fn scan(&self, only: Option<Vec<String>>) -> Result<Manifest, Fault> {
         let (set, spec) = (self.name.clone(), &self.set.spec);
-        match self.query(AgentQueryKind::Tree { set, ignore: spec.ignore.clone(), only, xattrs: spec.xattrs }).await? {
+        match self.query(AgentQueryKind::Tree { set, ignore: spec.stored_ignore(), only, xattrs: spec.xattrs }).await? {
             AgentQueryResult::Tree(encoded) => encoding::decode(encoded.as_slice()).map_err(refused),
             _ => Err(not_found("config", format!("{} on {}", self.name, self.machine))),
         }

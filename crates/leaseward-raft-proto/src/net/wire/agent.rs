@@ -2,6 +2,7 @@
 
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
+use leaseward_state::format::StoredIgnore;
 use leaseward_state::server::{Exit, Mount};
 use leaseward_state::{FencingToken, Revision, ServerName, SetName};
 use serde::{Deserialize, Serialize};
@@ -29,8 +30,8 @@ pub enum AgentQueryKind {
     Tree {
         /// The config set whose directory is scanned.
         set: SetName,
-        /// Patterns of paths to exclude.
-        ignore: Vec<String>,
+        /// The patterns of paths to exclude, and the rule for links.
+        ignore: StoredIgnore,
         /// Restricts the manifest to these paths, for a directory that also holds unrelated files.
         only: Option<Vec<String>>,
         /// Whether to include extended attributes.

@@ -4,7 +4,8 @@ use std::error::Error;
 
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::rollout::{Pin, RolloutAction, RolloutStep};
-use leaseward_state::config::spec::{SetHook, SetSpec};
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::server::Hook;
 use leaseward_state::{Command, MachineName, SessionId, SetName, State, Term};
 
 use super::parse::Args;
@@ -89,7 +90,7 @@ fn put(args: &mut Args) -> ParseResult<Command> {
     if let Some(millis) = args.key("scan") {
         spec.scan_each_ms = millis.parse()?;
     }
-    spec.check = args.key("check").map(|program| SetHook { command: vec![program], timeout_ms: 1000 });
+    spec.check = args.key("check").map(|program| Hook::new(vec![program], 1000));
     spec.ignore = args.key("ignore").into_iter().collect();
     spec.members = args.key("label").map(|value| ("label".into(), value)).into_iter().collect();
     spec.quota_bytes = args.key("quota").map(|bytes| bytes.parse()).transpose()?;

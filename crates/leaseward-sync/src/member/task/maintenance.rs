@@ -182,7 +182,7 @@ impl SetTask {
         let reason = blocking(move || {
             let ignore = Patterns::new(&spec.ignore)?;
             let scanned =
-                ScanRules::new(spec.xattrs, &spec.ignore).scan(&target, None, &|path| changed.contains(path))?;
+                ScanRules::new(spec.xattrs, spec.links).scan(&target, None, &|path| changed.contains(path))?;
             let unchanged = ignore.other_files(&tree).filter(|(path, _)| !changed.contains(*path));
             let sizes = unchanged.chain(ignore.other_files(scanned.encoded_manifest())).map(|(_, size)| size);
             // Placeholders for ignored files stay in the version.

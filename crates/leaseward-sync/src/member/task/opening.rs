@@ -95,7 +95,7 @@ impl SetTask {
         }
 
         let (dirs, reserve, memory_budget) = (self.dirs.clone(), self.reserve, Arc::clone(&self.memory_budget));
-        let ignore = Patterns::new(&want.spec.ignore)?;
+        let ignore = Patterns::of(&want.spec)?;
         let (opened, live, is_interrupted) = blocking(move || {
             if let Some(parent) = dirs.target.parent() {
                 std::fs::create_dir_all(parent).map_err(crate::error::at("create directory", parent))?;
@@ -124,7 +124,7 @@ impl SetTask {
     /// Applies the `ignore` and `owner` policies to the open set, after durably recording its patterns and secrets
     /// marker.
     async fn apply_policy(&mut self, want: &WantedSet, opened: &OpenSet) -> Result<()> {
-        let ignore = Patterns::new(&want.spec.ignore)?;
+        let ignore = Patterns::of(&want.spec)?;
         let owner_policy = want.spec.owner.clone();
         self.record_ignored(want).await?;
 

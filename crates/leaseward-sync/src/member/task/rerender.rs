@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use leaseward_state::Failure;
 use leaseward_state::config::Digest;
-use leaseward_state::config::spec::SetHook;
+use leaseward_state::server::Hook;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::reload_marker::ReloadMarker;
@@ -35,7 +35,7 @@ pub(super) struct RerenderState {
     /// Its rendered chunks, with which drift is repaired while it cannot be rendered.
     pub(super) generated: Arc<DigestMap<Arc<Vec<u8>>>>,
     /// The files whose reload failed, with the hook and the reason.
-    unloadable: Option<(Digest, Option<SetHook>, Failure)>,
+    unloadable: Option<(Digest, Option<Hook>, Failure)>,
     /// When an unchanged render last led to a scan for drift.
     scanned: Option<Instant>,
     switches: Throttle,
@@ -111,7 +111,7 @@ impl SetTask {
             return Err(Error::ReloadFailed { why: reason.clone(), stays: false }.into());
         }
 
-        let restarts = want.spec.reload.as_ref().is_some_and(|hook| hook.action().restart);
+        let restarts = want.spec.reload.as_ref().is_some_and(|hook| hook.restart);
         let pause = self.state.following.restarts.undone(REPAIR_BACKOFF_MAX).filter(|_| restarts);
         if pause.is_some_and(|pause| pause > BACKOFF_RESET_AFTER) {
             let reason = "the templates' inputs change after every restart, so the next restart is delayed: read nothing \

@@ -12,7 +12,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_state::config::Manifest;
-use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::Layout;
 use rustix::fs::Stat;
 
@@ -70,8 +69,7 @@ impl IgnoreRecord {
 
     /// Returns the record after `want` is applied. It is empty for a set without current or lost patterns.
     fn after(&self, want: &WantedSet) -> Self {
-        let (incarnation, patterns) =
-            (format!("{} {}", want.restores, want.attempt), Links::patterns_in(&want.spec.ignore));
+        let (incarnation, patterns) = (format!("{} {}", want.restores, want.attempt), want.spec.ignore.clone());
         let newly_lost = self.patterns.iter().filter(|_| incarnation != self.incarnation);
         let lost = self.lost.iter().chain(newly_lost).filter(|pattern| !patterns.contains(pattern)).cloned().collect();
         Self { incarnation: if patterns.is_empty() { String::new() } else { incarnation }, patterns, lost }
