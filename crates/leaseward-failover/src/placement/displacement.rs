@@ -36,7 +36,7 @@ pub(crate) struct Claim<'c> {
 }
 
 /// A server or group that could leave a machine.
-struct Tenant<'a> {
+struct Occupant<'a> {
     /// Never empty.
     members: Vec<Member<'a>>,
     priority: i32,
@@ -48,7 +48,7 @@ struct Tenant<'a> {
 
 #[derive(Default)]
 struct Occupancy<'a> {
-    tenants: Vec<Tenant<'a>>,
+    occupants: Vec<Occupant<'a>>,
     leaving: Vec<Member<'a>>,
 }
 
@@ -56,7 +56,7 @@ struct Occupancy<'a> {
 type Cost = (Option<i32>, Option<i32>, usize);
 
 /// A tenant, and whether it stops instead of moving.
-type Victim<'t, 'a> = (&'t Tenant<'a>, bool);
+type Victim<'t, 'a> = (&'t Occupant<'a>, bool);
 
 type Selector<'a> = (&'a [MachineName], &'a BTreeMap<String, String>);
 
@@ -105,9 +105,9 @@ fn is_member(members: &[Member<'_>], name: &ServerName) -> bool {
 }
 
 fn cost(victims: &[Victim<'_, '_>]) -> Cost {
-    let stopped = victims.iter().filter(|(_, stops)| *stops).map(|(tenant, _)| tenant.priority).max();
-    let highest = victims.iter().map(|(tenant, _)| tenant.priority).max();
-    (stopped, highest, victims.iter().map(|(tenant, _)| tenant.members.len()).sum())
+    let stopped = victims.iter().filter(|(_, stops)| *stops).map(|(occupant, _)| occupant.priority).max();
+    let highest = victims.iter().map(|(occupant, _)| occupant.priority).max();
+    (stopped, highest, victims.iter().map(|(occupant, _)| occupant.members.len()).sum())
 }
 
 impl<'a> DisplacementSearch<'a> {
@@ -159,19 +159,19 @@ impl<'a> DisplacementSearch<'a> {
         loop {
             // Tenants that may not stop get the first choice of destinations.
             let mut chosen = select(self.state, load, claim, machine, &occupancy, &stranded)?;
-            chosen.sort_by_key(|(tenant, _)| (tenant.may_stop, Reverse((tenant.priority, tenant.weight))));
+            chosen.sort_by_key(|(occupant, _)| (occupant.may_stop, Reverse((occupant.priority, occupant.weight))));
 
             let (mut victims, stranded_before) = (Vec::new(), stranded.len());
-            for &(tenant, stops) in &chosen {
-                let to = if stops { None } else { self.best_destination(load, &tenant.members, machine) };
+            for &(occupant, stops) in &chosen {
+                let to = if stops { None } else { self.best_destination(load, &occupant.members, machine) };
                 if to.is_none() && !stops {
                     debug_assert!(
-                        !stranded[..stranded_before].contains(&tenant.members[0].0),
+                        !stranded[..stranded_before].contains(&occupant.members[0].0),
                         "a stranded tenant was chosen to move again, so the search would not end"
                     );
-                    stranded.push(tenant.members[0].0);
+                    stranded.push(occupant.members[0].0);
                 }
-                for &member in &tenant.members {
+                for &member in &occupant.members {
                     to.inspect(|to| load.reserve(to, member));
                     victims.push((member, to));
                 }
@@ -202,13 +202,13 @@ impl<'a> DisplacementSearch<'a> {
             } else if should_run(server) && !seen.contains(name) {
                 let members = members(state, name, server);
                 seen.extend(members.iter().map(|(member, _)| *member));
-                occupancy.tenants.extend(self.tenant(load, members, machine));
+                occupancy.occupants.extend(self.occupant(load, members, machine));
             }
         }
         Rc::clone(self.occupancies.entry(machine.clone()).or_insert(Rc::new(occupancy)))
     }
 
-    fn tenant(&mut self, load: &Load, members: Vec<Member<'a>>, machine: &MachineName) -> Option<Tenant<'a>> {
+    fn occupant(&mut self, load: &Load, members: Vec<Member<'a>>, machine: &MachineName) -> Option<Occupant<'a>> {
         let state = self.state;
         let is_elsewhere = |(name, server): &Member<'_>| {
             self.has_departed(name) || server.assignment().is_some_and(|assignment| assignment.machine != *machine)
@@ -235,7 +235,7 @@ impl<'a> DisplacementSearch<'a> {
             .any(|(_, to)| check_destination(state, load, &members, machine, to).is_some());
         let weight = weight(members.iter().filter(|(name, _)| load.has_server(machine, name)));
         let priority = self.priorities.effective(members[0]);
-        (may_move || may_stop).then_some(Tenant { members, priority, weight, may_move, may_stop })
+        (may_move || may_stop).then_some(Occupant { members, priority, weight, may_move, may_stop })
     }
 
     /// Returns the machines that are worth checking for these servers.
@@ -310,13 +310,13 @@ fn select<'t, 'a>(
     stranded: &[&ServerName],
 ) -> Option<Vec<Victim<'t, 'a>>> {
     // Only a strictly lower priority is stopped, and an equal one moves to free capacity. So there is no cycle.
-    let is_lower = |tenant: &Tenant<'_>| tenant.priority < claim.priority;
-    let is_equal = |tenant: &Tenant<'_>| tenant.priority == claim.priority && claim.moves_equals;
-    let others = occupancy.tenants.iter().filter(|tenant| !is_member(claim.members, tenant.members[0].0));
+    let is_lower = |occupant: &Occupant<'_>| occupant.priority < claim.priority;
+    let is_equal = |occupant: &Occupant<'_>| occupant.priority == claim.priority && claim.moves_equals;
+    let others = occupancy.occupants.iter().filter(|occupant| !is_member(claim.members, occupant.members[0].0));
     let mut options: Vec<Victim<'t, 'a>> = others
-        .filter(|tenant| is_lower(tenant) || is_equal(tenant))
-        .map(|tenant| (tenant, !tenant.may_move || stranded.contains(&tenant.members[0].0)))
-        .filter(|(tenant, stops)| !*stops || tenant.may_stop && is_lower(tenant))
+        .filter(|occupant| is_lower(occupant) || is_equal(occupant))
+        .map(|occupant| (occupant, !occupant.may_move || stranded.contains(&occupant.members[0].0)))
+        .filter(|(occupant, stops)| !*stops || occupant.may_stop && is_lower(occupant))
         .collect();
     if options.is_empty() && occupancy.leaving.is_empty() {
         return None;
@@ -335,8 +335,8 @@ fn select<'t, 'a>(
             continue;
         }
         needed += u64::from(state.server(other)?.spec.weight);
-        if conflicts(other) && !chosen.iter().any(|(tenant, _)| is_member(&tenant.members, other)) {
-            let index = options.iter().position(|(tenant, _)| is_member(&tenant.members, other))?;
+        if conflicts(other) && !chosen.iter().any(|(occupant, _)| is_member(&occupant.members, other)) {
+            let index = options.iter().position(|(occupant, _)| is_member(&occupant.members, other))?;
             chosen.push(options.remove(index));
         }
     }
@@ -344,7 +344,7 @@ fn select<'t, 'a>(
     // A server without weight fits on an overloaded machine.
     let capacity = state.machine(machine)?.profile.capacity.filter(|_| weight(claim.members) > 0);
     let lacking = capacity.map_or(0, |capacity| needed.saturating_sub(capacity.into()));
-    let (required, mut freed) = (chosen.len(), chosen.iter().map(|(tenant, _)| tenant.weight).sum::<u64>());
+    let (required, mut freed) = (chosen.len(), chosen.iter().map(|(occupant, _)| occupant.weight).sum::<u64>());
 
     // Among equals, the smallest tenant that suffices, or else the largest.
     let rest = lacking.saturating_sub(freed);
@@ -363,7 +363,7 @@ fn select<'t, 'a>(
         }
     }
     debug_assert!(
-        chosen.iter().map(|(tenant, _)| tenant.weight).sum::<u64>() >= lacking,
+        chosen.iter().map(|(occupant, _)| occupant.weight).sum::<u64>() >= lacking,
         "the victims do not free enough capacity on {machine}"
     );
     Some(chosen)

@@ -46,7 +46,7 @@ pub(super) struct Round<'a> {
     /// The result of each search for capacity, by the first member of the group.
     capacity_waits: BTreeMap<ServerName, Option<String>>,
     misplaced: BTreeMap<&'a ServerName, BTreeSet<Violation>>,
-    arranged: Option<arrange::Arranged<'a>>,
+    arranged: Option<arrange::RoundArrangement<'a>>,
     /// The servers that wait for a prerequisite, and may have to keep their places from less important ones.
     waiting_dependents: Vec<Member<'a>>,
     may_make_room: OnceCell<bool>,

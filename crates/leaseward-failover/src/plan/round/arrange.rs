@@ -23,7 +23,7 @@ use crate::plan::group::{
 use crate::plan::{Fenced, fenced, poison, retry};
 
 /// The arrangement of one round.
-pub(super) struct Arranged<'a> {
+pub(super) struct RoundArrangement<'a> {
     arrangement: Arrangement<'a>,
     unit_of: BTreeMap<&'a ServerName, usize>,
     /// The units whose machines other servers have yet to leave.
@@ -31,7 +31,7 @@ pub(super) struct Arranged<'a> {
 }
 
 /// Arranges the servers that are down, and proposes the moves that this needs.
-pub(super) fn arrange<'a>(round: &mut Round<'a>) -> Option<Arranged<'a>> {
+pub(super) fn arrange<'a>(round: &mut Round<'a>) -> Option<RoundArrangement<'a>> {
     let mut best = search(round, down_units(round)?, &BTreeSet::new());
 
     // A running group cannot move while its waiting members are a unit of their own. They may be waiting for the very
@@ -58,7 +58,7 @@ pub(super) fn arrange<'a>(round: &mut Round<'a>) -> Option<Arranged<'a>> {
     }
 
     // Capacity that becomes free must not go to a server that is planned earlier in the round.
-    let mut arranged = Arranged { arrangement, unit_of: BTreeMap::new(), awaiting: BTreeSet::new() };
+    let mut arranged = RoundArrangement { arrangement, unit_of: BTreeMap::new(), awaiting: BTreeSet::new() };
     for (unit, is_ready) in ready.into_iter().enumerate() {
         let Some(machine) = arranged.arrangement.machine_of(unit) else { continue };
         let members = arranged.arrangement.members_of(unit).to_vec();
@@ -161,7 +161,7 @@ fn destination<'a>(unit: &DownUnit<'a>) -> Option<&'a MachineName> {
     (next.cause != Cause::Dependency && unit.machines.contains(&next.machine)).then_some(&next.machine)
 }
 
-impl Arranged<'_> {
+impl RoundArrangement<'_> {
     /// Returns the best fit machine that leaves a place for the other servers; `None` if the arrangement has no view.
     /// Fails if the server should wait for its own place instead.
     pub(super) fn choose(&mut self, name: &ServerName, choice: &Choice) -> Result<Option<MachineName>, String> {
