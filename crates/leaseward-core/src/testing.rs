@@ -101,9 +101,11 @@ impl TestCluster {
         let (name, listener) = (format!("n{node}"), &self.listeners[node]);
         let mut peers = self.peers();
         peers.remove(node);
-        let mut options = StartOptions::default();
-        options.listener = Some(Arc::clone(listener));
-        options.connector = Some(network::connector(&self.network, node));
+        let options = StartOptions {
+            listener: Some(Arc::clone(listener)),
+            connector: Some(network::connector(&self.network, node)),
+            ..StartOptions::default()
+        };
         let builder = Cluster::builder().data_dir(self.dir.path().join(&name)).node(name).peers(peers).fast();
         builder.listen(listener.local_addr().map_err(setup_error)?).launch(options).await
     }

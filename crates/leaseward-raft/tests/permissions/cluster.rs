@@ -54,8 +54,7 @@ impl Cluster {
         let listen = leaseward_test_support::ports::free_address();
         let dir = tempfile::tempdir().expect("a directory");
         let tls = Tls::open(TlsFiles::in_dir(dir.path().join("n1")), false).expect("no files yet");
-        let mut options = StartOptions::default();
-        options.tls = Some(tls.clone());
+        let options = StartOptions { tls: Some(tls.clone()), ..StartOptions::default() };
         let settings = Settings { propose_within: WAIT_MAX, ..Settings::new("n1", dir.path().join("data"), listen) };
         let replica = Replica::start_with(settings, Start::Bootstrap, options).await.expect("it starts");
         let ca = Signer::generate().expect("a CA");

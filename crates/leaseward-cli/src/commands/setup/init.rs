@@ -159,8 +159,7 @@ async fn create(
     confirm(global, &format!("This {effect} with the voter {} at {}.", node.name, node.advertise))?;
 
     (node.listen, node.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), START_TIMEOUT);
-    let mut options = StartOptions::default();
-    (options.tls, options.database) = (Some(tls), database.cloned());
+    let options = StartOptions { tls: Some(tls), database: database.cloned(), ..StartOptions::default() };
     if let Some(database) = database {
         database::prepare(database).await?;
     }

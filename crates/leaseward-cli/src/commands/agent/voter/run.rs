@@ -96,10 +96,15 @@ impl Run {
         leaseward_raft::Hosting::Daemon.record(&replica.data).ok();
         // The failure is logged when it is published.
         replica.fatal = Arc::new(|_| ());
-        let mut options = StartOptions::default();
-        (options.tls, options.form_cluster) = (Some(tls.clone()), settings.cluster.bootstrap_expect.is_some());
-        (options.listener, options.consensus_runtime) = (Some(Arc::clone(&self.ports.peer)), Some(consensus));
-        (options.database, options.certified_hosts) = (settings.leasing.database()?, settings.certified_hosts());
+        let options = StartOptions {
+            tls: Some(tls.clone()),
+            form_cluster: settings.cluster.bootstrap_expect.is_some(),
+            listener: Some(Arc::clone(&self.ports.peer)),
+            database: settings.leasing.database()?,
+            certified_hosts: settings.certified_hosts(),
+            consensus_runtime: Some(consensus),
+            ..StartOptions::default()
+        };
         let voter = Voter::start_with(replica, start, options, settings.storage.content_kept.0).await?;
 
         if let Some(trust) = settings.access.trust_local_users {
