@@ -15,7 +15,7 @@ use leaseward_state::{MachineName, ServerName, State};
 
 use super::{Load, Member, Unfit, able, awaits_set, candidates, failures_on};
 
-/// Stands for an awaited first result, because the released enum cannot grow. Like a start slot, it comes soon.
+/// Stands for an awaited first result. It comes soon, so the planner waits for it as for a start slot.
 pub(super) const PENDING: Unfit = Unfit::Busy(0);
 
 /// Why nothing starts on a machine that has come back during its fence hook.

@@ -37,7 +37,7 @@ pub(crate) fn phase(server: &Server) -> ServerPhase {
             ServerStatus::Ordered => ServerPhase::Ordered,
             ServerStatus::Starting { .. } => ServerPhase::Starting,
             ServerStatus::Running { .. } => ServerPhase::Running,
-            // The released enum has no variant for it.
+            // Clients of 0.1.2 cannot read a further phase.
             _ if assignment.status.is_suspended() => ServerPhase::Running,
             ServerStatus::Unhealthy { .. } | ServerStatus::Idle { .. } => ServerPhase::Unhealthy,
             ServerStatus::Restarting { .. } => ServerPhase::Restarting,
