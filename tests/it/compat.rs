@@ -3,6 +3,7 @@
 mod data;
 mod documents;
 mod embedded;
+mod round_trip;
 mod upgrade;
 
 use std::fs;

@@ -22,7 +22,7 @@ use leaseward_state::machine::MachineProfile;
 use leaseward_state::network::Severity;
 use leaseward_state::rules::SafetyRule;
 use leaseward_state::server::{
-    Cause, FailedAttempt, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec,
+    Cause, FailedAttempt, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerKind, ServerSpec,
     ServerStatus, Wanted, failure_of, held_on, mount_pin,
 };
 use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
@@ -546,7 +546,11 @@ pub fn able(spec: &ServerSpec, profile: &MachineProfile) -> Result<(), Unfit> {
         }
         let hooks = spec.hooks.keys().any(|step| *step != HookStep::Fence);
         let limited = spec.limits != ResourceLimits::default();
-        if hooks || limited || spec.options().need_agent() || !spec.addresses.is_empty() || !spec.mounts.is_empty() {
+        let is_plain = spec.kind == ServerKind::Simple
+            && spec.stop_signal.is_none()
+            && spec.env_file.is_none()
+            && spec.reload.is_none();
+        if hooks || limited || !is_plain || !spec.addresses.is_empty() || !spec.mounts.is_empty() {
             return Err(Unfit::Surrounded);
         }
     }

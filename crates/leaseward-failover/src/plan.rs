@@ -246,7 +246,7 @@ fn exhausted(state: &State, server: &Server) -> Option<String> {
 fn poison(state: &State, (name, server): Member<'_>) -> Option<String> {
     // An address cannot bring down a machine.
     let spec = &server.spec;
-    if spec.options().kind == ServerKind::ResourcesOnly && spec.mounts.is_empty() && unit_of(state, name).is_none() {
+    if spec.kind == ServerKind::ResourcesOnly && spec.mounts.is_empty() && unit_of(state, name).is_none() {
         return None;
     }
 

@@ -143,7 +143,7 @@ impl<'a: 'm, 'm> Failover<'a, 'm> {
         let pinned = members.iter().find(|(_, member)| !member.spec.migrates).map(|(member, _)| *member);
 
         // A standby check asks for a standby. Without automatic migration, that serves an operator's move.
-        if state.server_extension(name).is_some_and(|added| added.standby_check.is_some()) {
+        if state.server(name).is_some_and(|server| server.spec.standby_check.is_some()) {
             return Some(Self { subject, members, host, candidates, pinned: None });
         }
         let is_expected = candidates.len() > 1 && server.spec.migrates && (has_list || pinned.is_none());

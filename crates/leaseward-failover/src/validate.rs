@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use leaseward_state::server::{Server, ServerExtension, ServerSpec};
+use leaseward_state::server::{Server, ServerSpec};
 use leaseward_state::{Command, MachineName, ServerName, State};
 
 use crate::placement::{Unfit, able, candidates, members};
@@ -84,14 +84,12 @@ fn group_misfit(
     spec: &ServerSpec,
     pool: &BTreeSet<MachineName>,
 ) -> Option<BTreeMap<MachineName, Unfit>> {
-    if pool.is_empty() || (spec.options().with.is_none() && state.group(name).is_empty()) {
+    if pool.is_empty() || (spec.with.is_none() && state.group(name).is_empty()) {
         return None;
     }
 
     // The spec may change who is in the group, so the group is read from a state that has it.
-    let put = Command::PutServer { server: name.clone(), spec: spec.clone().into(), if_version: None };
-    // No added setting affects placement.
-    let state = &state_after(state, put.extended(ServerExtension::default(), state.server_extension(name)))?;
+    let state = &state_after(state, Command::replace_server(state, name.clone(), spec.clone(), None))?;
     let members = members(state, name, state.server(name)?);
     let weight = members.iter().map(|(_, server)| server.spec.weight).fold(0, u32::saturating_add);
 

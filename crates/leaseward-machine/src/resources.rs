@@ -361,7 +361,7 @@ impl ServerResources {
             timeout: Duration::from_millis(hook.timeout_ms),
             success_codes: hook.success_codes.clone(),
             user: hook.user.clone(),
-            env_file: self.spec.options().env_file.filter(|_| reads_file).map(|path| (path, self.spec.user.clone())),
+            env_file: self.spec.env_file.clone().filter(|_| reads_file).map(|path| (path, self.spec.user.clone())),
             reports_leftovers: true,
             ..self.builtin(step, argv, until)
         };
@@ -436,7 +436,7 @@ impl ServerResources {
         let remaining = deadline.saturating_since(BootInstant::now());
         let first = spec.addresses.first();
         let mut variables = BTreeMap::from([("PATH".to_owned(), DEFAULT_PATH.to_owned())]);
-        variables.extend(spec.variables());
+        variables.extend(spec.environment.clone());
         variables.extend(lease_variables(order).map(|(key, value)| (key.to_owned(), value)));
         let ours = [
             ("LEASEWARD_STEP", step.name().to_owned()),
@@ -476,11 +476,7 @@ pub(crate) fn has_resources(spec: &ServerSpec, unit: Option<&str>) -> bool {
     let limited = spec.limits != leaseward_state::server::ResourceLimits::default();
     // A state file counts too, so that an exit that no agent saw is still written to it.
     let has_setup = spec.state_file.is_some() || !spec.mounts.is_empty() || !spec.addresses.is_empty();
-    limited
-        || has_setup
-        || !spec.hooks.is_empty()
-        || unit.is_some()
-        || matches!(spec.options().kind, ServerKind::Ocf(_))
+    limited || has_setup || !spec.hooks.is_empty() || unit.is_some() || matches!(spec.kind, ServerKind::Ocf(_))
 }
 
 /// Proves that the recorded run of a unit has ended. The exit of its init proves nothing.

@@ -32,7 +32,6 @@ use std::time::Duration;
 
 use leaseward_os::{TaskSet, spawn};
 use leaseward_state::Failure;
-use leaseward_state::extension::Extension;
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{Certificate, Connection, Exit, HookStep, IdleCause, ServerSpec, StuckStep};
 use leaseward_state::token::FencingToken;
@@ -324,14 +323,10 @@ impl Supervisor {
         &self.addresses
     }
 
-    /// Replaces the added settings of the servers that this machine runs or prepares for.
-    pub fn set_extensions(&self, extensions: &[(String, Extension)]) {
-        let servers = extensions.iter().filter_map(|(_, extension)| match extension {
-            Extension::Server(added) => Some(added),
-            _ => None,
-        });
-        self.addresses.set_unprobed(servers.clone().flat_map(|added| &added.unprobed).copied().collect());
-        self.addresses.set_prefixes(servers.flat_map(|added| added.prefixes.clone()).collect());
+    /// Takes the settings of addresses from the specs of all servers that this machine runs or prepares for.
+    pub fn set_address_settings(&self, specs: &[&ServerSpec]) {
+        self.addresses.set_unprobed(specs.iter().flat_map(|spec| &spec.unprobed).copied().collect());
+        self.addresses.set_prefixes(specs.iter().flat_map(|spec| spec.prefixes.clone()).collect());
     }
 
     /// Puts this machine's servers under a watchdog: a device or [`crate::os::watchdog::AUTO`], and its timeout. The

@@ -101,7 +101,10 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
         Command::Cordon { machine, cordon } => set_cordon(state, machine, cordon.as_ref(), events),
         Command::LabelMachine { machine, change } => label_machine(state, machine, change, events),
         Command::RemoveMachine { machine } => remove_machine(state, machine, events),
-        Command::PutServer { server, spec, if_version } => put_server(state, server, spec, None, *if_version, events),
+        Command::PutServer { server, spec, if_version } => match command.lowered() {
+            Some(stored) => dispatch(state, &stored, term, events),
+            None => put_server(state, server, spec, None, *if_version, events),
+        },
         Command::RemoveServer { server, if_version } => remove_server(state, server, *if_version, events),
         Command::SetWanted { server, wanted } => set_wanted(state, server, *wanted, events),
         Command::Move { server, to, rollback } => move_server(state, server, to, *rollback, events),
@@ -180,7 +183,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
 
 fn put_extended(state: &mut State, put: &Command, extension: &Extension, events: &mut Vec<Event>) -> Outcome {
     match (put, extension) {
-        (Command::PutServer { server, spec, if_version }, Extension::Server(added)) => {
+        (Command::PutServer { server, spec, if_version }, Extension::Server(added)) if !spec.has_extension() => {
             put_server(state, server, spec, Some(added), *if_version, events)
         }
         (Command::PutSet { set, spec, if_version }, Extension::Set(added)) => {

@@ -84,6 +84,7 @@ impl From<Command> for Request {
 
 /// A change to the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Command {
     /// Opens a session for a client program.
     OpenSession {

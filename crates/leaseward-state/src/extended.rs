@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::doc::Doc;
 use crate::extension::Extension;
+use crate::format::server_extension::ServerExtension;
 use crate::format::withheld::OrderedSpec;
-use crate::server::spec::ServerExtension;
 use crate::state::State;
 use crate::timer::spec::TimerExtension;
 
@@ -33,14 +33,15 @@ pub struct Extended<T> {
     extensions: BTreeMap<usize, Doc<Extension>>,
 }
 
-/// Extensions, each with the name of its object.
-pub type Extensions = Vec<(String, Extension)>;
-
 impl<T: Orders> Extended<T> {
     pub(crate) fn new(state: &State, mut orders: T) -> Self {
-        let find = |spec| match spec {
-            OrderedSpec::Server(name, _) => {
-                state.server_extension(name).and_then(ServerExtension::for_agent).map(Extension::Server)
+        let find = |spec: OrderedSpec<'_>| match spec {
+            OrderedSpec::Server(name, spec) => {
+                if spec.has_extension() {
+                    *spec = spec.without_extension();
+                }
+                // The order may have a replaced spec, whose extension is not kept.
+                ServerExtension::for_agent(&state.server(name)?.spec).map(Extension::Server)
             }
             OrderedSpec::Service(name, _) => state.service_extension(name).cloned().map(Extension::Service),
             OrderedSpec::Timer(name, _) => {
@@ -55,23 +56,26 @@ impl<T: Orders> Extended<T> {
 
     /// Returns the orders for a released request, which cannot carry extensions.
     pub fn into_released(self) -> T {
-        self.read_up_to(0).0
+        self.read_up_to(0)
     }
 
-    /// Returns the orders, and the extensions that this release can read.
-    pub fn read(self) -> (T, Extensions) {
+    /// Returns the orders, with every setting that an agent needs in their specs.
+    pub fn read(self) -> T {
         self.read_up_to(u32::MAX)
     }
 
-    fn read_up_to(mut self, level: u32) -> (T, Extensions) {
-        let mut readable = Vec::new();
+    fn read_up_to(mut self, level: u32) -> T {
         for (index, spec) in self.orders.specs().into_iter().enumerate() {
             let Some(added) = self.extensions.get(&index) else { continue };
-            match added.get() {
-                Ok(extension) if added.level() <= level => readable.push((spec.name().to_owned(), extension.clone())),
-                _ => spec.withhold(),
+            match (spec, added.get().ok().filter(|_| added.level() <= level)) {
+                (OrderedSpec::Server(_, spec), Some(Extension::Server(extension))) => {
+                    *spec = spec.with_extension(extension.clone());
+                }
+                (spec @ OrderedSpec::Server(..), _) | (spec, None) => spec.withhold(),
+                // Agents read no setting of the other extensions from these orders.
+                _ => {}
             }
         }
-        (self.orders, readable)
+        self.orders
     }
 }

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::extension::SetExtension;
 use crate::doc::{Document, is_default, to_cbor};
+use crate::format::server_extension::ServerExtension;
 use crate::limits::SPEC_BYTES_MAX;
 use crate::refusal::Refusal;
-use crate::server::spec::ServerExtension;
 use crate::service::spec::ServiceExtension;
 use crate::timer::spec::TimerExtension;
 

@@ -3,11 +3,12 @@
 use std::assert_matches;
 
 use crate::config::SetExtension;
-use crate::doc::Doc;
+use crate::doc::{Doc, Document};
 use crate::extension::Extension;
 use crate::feature::FEATURE_LEVEL;
+use crate::format::server_extension::ServerExtension;
 use crate::record::RecordKey;
-use crate::server::{Announce, FloatingAddress, ServerExtension, ServerSpec};
+use crate::server::{Announce, FloatingAddress, ServerSpec};
 use crate::service::{MigrationPolicy, ServiceAction, ServiceExtension, ServiceSpec};
 use crate::timer::{Schedule, TimerCommand, TimerExtension, TimerSpec};
 use crate::{Command, Entry, Refusal, Reply, State, Term};
@@ -37,7 +38,7 @@ fn puts(example: bool) -> [(Command, Extension); 4] {
     let timer = TimerCommand::Put("a".parse().unwrap(), TimerSpec::new(Schedule::Every(1_000)).into(), if_version);
     let set = Command::PutSet { set: "a".parse().unwrap(), spec: Box::default(), if_version };
     [
-        (server, Extension::Server(ServerExtension { example, ..ServerExtension::default() })),
+        (server, Extension::Server(ServerExtension { preemptible: example, ..ServerExtension::default() })),
         (service, Extension::Service(ServiceExtension { example, ..ServiceExtension::default() })),
         (timer.into(), Extension::Timer(TimerExtension { example, ..TimerExtension::default() })),
         (set, Extension::Set(SetExtension { example, ..SetExtension::default() })),
@@ -65,8 +66,8 @@ fn added_setting_is_versioned_and_an_old_client_cannot_drop_it() {
 
 #[test]
 fn added_setting_needs_its_feature_level_and_its_own_kind_of_put() {
-    let (needs, level) = (FEATURE_LEVEL, FEATURE_LEVEL - 1);
     for (put, added) in puts(true) {
+        let (needs, level) = (added.level(), added.level() - 1);
         let too_old = Reply::Refused(Refusal::FeatureLevel { needs, level });
         assert_eq!(apply(&mut State::at_level(level), extended(&put, &added)), too_old);
         let other = extended(&Command::EndPauses { term: Term(1) }, &added);
@@ -78,18 +79,21 @@ fn added_setting_needs_its_feature_level_and_its_own_kind_of_put() {
 fn unprobed_address_is_stored_only_if_the_server_has_it() {
     let state = &mut State::default();
     for ip in ["10.0.0.51", "fd00::51"] {
-        let added = ServerExtension { unprobed: [ip.parse().unwrap()].into(), ..ServerExtension::default() };
+        let unprobed = std::collections::BTreeSet::from([ip.parse().unwrap()]);
         let put = |ip: &str| {
             let announce = Announce::BeforeStart;
             let address =
                 FloatingAddress { ip: ip.into(), interface: None, announce, tickle: true, network_fence: false };
-            let spec = ServerSpec { addresses: vec![address], ..ServerSpec::new(vec!["true".to_owned()]) };
+            let spec = ServerSpec {
+                addresses: vec![address],
+                unprobed: unprobed.clone(),
+                ..ServerSpec::new(vec!["true".to_owned()])
+            };
             Command::PutServer { server: "a".parse().unwrap(), spec: spec.into(), if_version: None }
-                .extended(added.clone(), None)
         };
         assert_matches!(apply(state, put("10.0.0.52")), Reply::Refused(Refusal::Invalid(_)));
         assert_matches!(apply(state, put(ip)), Reply::Version(_));
-        assert_eq!(state.server_extension(&"a".parse().unwrap()), Some(&added));
+        assert_eq!(state.server(&"a".parse().unwrap()).unwrap().spec.unprobed, unprobed);
     }
 }
 
@@ -104,6 +108,9 @@ fn only_specs_with_added_settings_are_withheld_from_an_old_agent() {
     for (put, added) in puts(true) {
         apply(state, extended(&put, &added));
     }
+    let (kind, unit) = (crate::server::ServerKind::ResourcesOnly, Some("a.service".into()));
+    let spec = ServerSpec { kind, unit, preemptible: true, ..ServerSpec::new([""; 0]) };
+    apply(state, Command::PutServer { server: "a".parse().unwrap(), spec: spec.into(), if_version: None });
     let mut view = MachineView::default();
     for name in ["a", "b"] {
         let action = Action::Run { version: 1, spec: ServerSpec::new(["true"]).into(), paused: false, clients: vec![] };
@@ -114,6 +121,8 @@ fn only_specs_with_added_settings_are_withheld_from_an_old_agent() {
     let response = MachinePoll::decode(&crate::doc::to_cbor(&Extended::new(state, view.clone()))).unwrap();
     let withheld: Vec<_> = response.clone().into_released().specs().iter().map(OrderedSpec::is_withheld).collect();
     assert_eq!(withheld, [true, false, true, false]);
-    let [(_, server), .., (_, set)] = puts(true);
-    assert_eq!(response.read(), (view, vec![("a".into(), server), ("a".into(), set)]));
+    if let Action::Run { spec, .. } = &mut view.orders[0].action {
+        spec.unit = Some("a.service".into());
+    }
+    assert_eq!(response.read(), view);
 }

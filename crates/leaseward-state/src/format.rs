@@ -25,3 +25,14 @@ pub(crate) mod withheld;
 pub use ignore::StoredIgnore;
 pub use spelling::Spelling;
 pub use storable::check_storable;
+pub(crate) mod server_extension;
+mod server_options;
+mod server_put;
+mod server_record;
+mod server_spec;
+#[cfg(test)]
+mod server_tests;
+pub(crate) mod spelling;
+
+pub use server_options::is_reserved_variable;
+pub use spelling::OptionsSpelling;

@@ -3,4 +3,3 @@
 //! Invariant: the list is closed. A new setting goes in its spec's extension (`extension.rs`).
 
 mod markers;
-mod server_options;

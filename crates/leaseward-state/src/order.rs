@@ -60,6 +60,17 @@ pub enum Action {
     },
 }
 
+impl Action {
+    /// Returns the spec of the server that it runs or prepares for.
+    #[must_use]
+    pub fn spec(&self) -> Option<&ServerSpec> {
+        match self {
+            Self::Run { spec, .. } | Self::Prepare { spec } => Some(spec),
+            Self::Stop { .. } | Self::Kill => None,
+        }
+    }
+}
+
 impl State {
     /// Returns the machine for which a stopped companion waits. Probing its addresses there takes about as long as the
     /// service's commands, so the two overlap.

@@ -39,7 +39,7 @@ pub(crate) mod query;
 pub(crate) mod rearrange;
 mod relations;
 pub(crate) mod retry;
-mod signal;
+pub(crate) mod signal;
 pub(crate) mod spec;
 mod status;
 pub(crate) mod survivor;
@@ -52,6 +52,7 @@ use serde::{Deserialize, Serialize};
 
 use self::relations::Relations;
 use crate::failure::Failure;
+use crate::format::server_extension::ServerExtension;
 use crate::name::{MachineName, ServerName};
 use crate::policy::Pause;
 use crate::table::Table;
@@ -62,7 +63,7 @@ pub use durations::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_ti
 pub use held_mounts::query::{MountPin, failed_move, held_on, mount_pin};
 pub use hook::Hook;
 pub use instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name};
-pub use kind::{CheckContext, OcfResource, Reload, ServerKind, ServerOptions};
+pub use kind::{CheckContext, OcfResource, Reload, ServerKind};
 pub use marks::{HeldMounts, ServerCommand};
 pub use poll::TeardownPoll;
 pub use proof::{StuckInstance, fence_error, grace_runs, server_grace_ms, stuck_instance};
@@ -73,7 +74,7 @@ pub use retry::query::{failure_budget, failure_of, has_failure_limit, is_retried
 pub use signal::SignalName;
 pub use spec::{
     Announce, Failback, FloatingAddress, HealthCheck, HookStep, InheritedTimeouts, ManagerKind, Mount, Probe,
-    ResourceLimits, RestartPolicy, ServerExtension, ServerSpec,
+    ResourceLimits, RestartPolicy, ServerSpec,
 };
 pub use status::{IdleCause, ServerStatus, StuckStep};
 pub use survivor::Survivor;
@@ -431,8 +432,9 @@ pub struct FailedAttempt {
 /// The defined servers.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Servers {
-    all: Table<ServerName, Arc<Server>>,
-    extensions: Table<ServerName, Arc<ServerExtension>>,
+    pub(crate) all: Table<ServerName, Arc<Server>>,
+    /// Repeats settings of the specs as they are stored. Few servers have one, so it is also an index of those.
+    pub(crate) extensions: Table<ServerName, Arc<ServerExtension>>,
     instances: Table<ServerName, Arc<instance::Instance>>,
     planned_moves: Table<(ServerName, Revision), Arc<rearrange::PlannedMove>>,
     exemptions: Table<ServerName, Arc<rearrange::Exemption>>,

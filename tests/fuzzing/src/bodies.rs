@@ -96,9 +96,9 @@ where
 
 /// What the API shows of a server can be put again.
 fn check_same_meaning(file: &model::ServerFile) {
-    let Ok((spec, extension)) = file.to_stored() else { return };
-    let shown = model::ServerFile::from_stored("fuzzed", &spec, Some(&extension));
-    assert_eq!(shown.to_stored().ok(), Some((spec, extension)), "what is shown means the same");
+    let Ok(spec) = file.to_stored() else { return };
+    let shown = model::ServerFile::from_spec("fuzzed", &spec);
+    assert_eq!(shown.to_stored().ok(), Some(spec), "what is shown means the same");
 }
 
 fn is_written_as_toml(policy: &model::SetPolicy) {

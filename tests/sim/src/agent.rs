@@ -151,7 +151,7 @@ async fn want_sets(
 /// voter that has renewed its session, which would hide that.
 async fn check_first_view(client: Client, machine: MachineName, host: Arc<Host>, checker: Checker) {
     let before = checker.live_versions(host.id());
-    let Ok((view, _)) = client.view(&machine, Revision(0)).await else { return };
+    let Ok(view) = client.view(&machine, Revision(0)).await else { return };
     let is_older = |(set, order): (_, &SetOrder)| order.live.is_some_and(|live| before.get(set) > Some(&live.number));
     if view.sets.iter().any(is_older) {
         checker.violated(host.now(), &format!("{machine} is offered an older version than it has"));

@@ -190,8 +190,8 @@ fn local_logs(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
 async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
     let (name, file_spec) = open(file)?;
     let (spec, existing) = with_stored_values(session, file, &name, &file_spec).await?;
-    let (desired, added) = spec.to_stored().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
-    let new = Spec::Server(ServerFile::from_stored(&name, &desired, Some(&added)));
+    let desired = spec.to_stored().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
+    let new = Spec::Server(ServerFile::from_spec(&name, &desired));
     let mut old = existing.map(|server| Spec::Server(server.spec));
     if let Some(old) = &mut old
         && spec_secrets::are_hidden(session).await?
@@ -376,7 +376,7 @@ fn cwd_warning(name: &str, spec: &ServerSpec, set: &str, policy: &SetSpec) -> Op
     })
 }
 
-/// Returns whether applying the spec restarts a running server. No setting of its extension does.
+/// Returns whether applying the spec restarts a running server.
 fn is_restarted(server: &Server, new: &ServerFile) -> bool {
     let is_equivalent = match (server.spec.to_spec(), new.to_spec()) {
         (Ok(old), Ok(new)) => old.runs_alike(&new) && (!server.spec.per_machine || old.check == new.check),

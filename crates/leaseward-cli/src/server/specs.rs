@@ -89,8 +89,7 @@ impl Specs {
     fn total<'a>(&self, names: impl IntoIterator<Item = &'a str>, time: fn(&ServerSpec) -> Duration) -> Duration {
         let mut links = Vec::new();
         for (name, (spec, _)) in &self.servers {
-            let options = spec.options();
-            links.extend(options.after.iter().chain(&options.with).map(|other| [name.clone(), other.to_string()]));
+            links.extend(spec.after.iter().chain(&spec.with).map(|other| [name.clone(), other.to_string()]));
         }
         let mut group: BTreeSet<String> = names.into_iter().map(str::to_owned).collect();
         while let Some(index) = links.iter().position(|link| link.iter().any(|name| group.contains(name))) {

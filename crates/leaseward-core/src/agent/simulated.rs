@@ -40,7 +40,7 @@ impl Polls {
             keepalive.ttl(),
             keepalive.session_status(),
             publish,
-            |_, _| (),
+            |_| (),
         ));
 
         let (polls, name) = (client.sharing(), machine.clone());

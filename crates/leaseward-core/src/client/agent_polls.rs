@@ -8,7 +8,7 @@ use leaseward_raft_proto::net::IdlePoll;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::wire::{AgentQuery, AgentQueryResult, MachineView, RpcRequest, RpcResponse};
 use leaseward_state::doc::Doc;
-use leaseward_state::extended::{Extended, Extensions};
+use leaseward_state::extended::Extended;
 use leaseward_state::feature::IDLE_MACHINE_POLL;
 use leaseward_state::machine::MachinePoll;
 use leaseward_state::named_polls::NamedPoll;
@@ -27,7 +27,7 @@ impl Client {
     ///
     /// # Errors
     /// If the node is unreachable or rejects the request.
-    pub async fn view(&self, machine: &MachineName, known: Revision) -> Result<(MachineView, Extensions), Error> {
+    pub async fn view(&self, machine: &MachineName, known: Revision) -> Result<MachineView, Error> {
         self.poll_orders(MachinePoll(machine.clone(), known)).await.map(Extended::read)
     }
 

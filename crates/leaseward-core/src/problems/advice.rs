@@ -166,8 +166,7 @@ pub fn reload_warning_among<'a>(
         ));
     };
 
-    let options = spec.options();
-    let can_reload = is_unit || options.reload.is_some() || matches!(options.kind, ServerKind::Ocf(_));
+    let can_reload = is_unit || spec.reload.is_some() || matches!(spec.kind, ServerKind::Ocf(_));
     (reload.uses_own_reload() && !can_reload).then(|| {
         format!("config/{set} cannot reload server {server}; add `reload` or `reload_signal` to the server's spec")
     })

@@ -42,7 +42,7 @@ pub(super) fn find(state: &State, now_ms: u64) -> Vec<Problem> {
 
 fn no_standby(state: &State, name: &ServerName, reasons: &str) -> Problem {
     // A rolling upgrade waits for a healthy cluster after each node, and must not wait for what the old release ignored.
-    let has_check = state.server_extension(name).is_some_and(|added| added.standby_check.is_some());
+    let has_check = state.server(name).is_some_and(|server| server.spec.standby_check.is_some());
     let degrades = has_check || state.feature_level() >= PROOFS;
     let text = format!("server {name} has no fit standby, so it cannot fail over: {reasons}");
     Problem { degrades, ..kinds::NO_FIT_STANDBY.of("server", name, text) }

@@ -161,7 +161,7 @@ impl<H: ServiceHosts> Worker<H> {
                 if let Ok(response) = client.ask_once(&request, timeout).await
                     && let Ok(orders) = polled::<ServicePoll>(response)
                 {
-                    let ((_, order), _) = orders.read();
+                    let (_, order) = orders.read();
                     return order
                         .map(|order| *order)
                         .filter(|order| order.activation.token == self.token && !order.activation.fencing);

@@ -238,7 +238,7 @@ impl Worker<'_> {
             tokio::select! {
                 biased;
                 response = poll => match response {
-                    Ok(orders) => return orders.read().0,
+                    Ok(orders) => return orders.read(),
                     Err(error) => debug!(%error, "failed to poll for timer runs; retrying"),
                 },
                 () = overdue => debug!("node has not delivered new timer runs; trying another"),

@@ -26,7 +26,7 @@ pub fn missing_device(state: &State, name: &ServerName, machine: &MachineName) -
 /// Returns whether anything moves with a server and acts before its mounts, such as the activation of a volume.
 fn may_create_devices(state: &State, (name, server): Member<'_>, group: &[Member<'_>]) -> bool {
     let is_only_addresses = |(name, server): Member<'_>| {
-        server.spec.options().kind == ServerKind::ResourcesOnly
+        server.spec.kind == ServerKind::ResourcesOnly
             && server.spec.mounts.is_empty()
             && server.spec.hooks.is_empty()
             && unit_of(state, name).is_none()

@@ -221,8 +221,7 @@ impl<'a> DisplacementSearch<'a> {
         let may_stay_down = |(name, server): Member<'_>| {
             let needs_operator = || state.prerequisites(name).iter().any(|(_, other)| !should_run(other));
             !should_run(server)
-                || state.pause_of(server).is_none()
-                    && state.server_extension(name).is_some_and(|extension| extension.preemptible)
+                || state.pause_of(server).is_none() && state.server(name).is_some_and(|server| server.spec.preemptible)
                 || server.assignment().is_none() && needs_operator()
         };
         let may_stop = members

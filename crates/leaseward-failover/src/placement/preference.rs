@@ -32,7 +32,7 @@ pub(crate) fn is_better(state: &State, members: &[Member<'_>], to: &MachineName,
 
 /// Returns how long another machine must have been better before these servers move; `None` if they have no check.
 pub(crate) fn settle_time(state: &State, members: &[Member<'_>]) -> Option<Duration> {
-    let checks = members.iter().filter_map(|(name, _)| state.server_extension(name)?.preference_check.as_ref());
+    let checks = members.iter().filter_map(|(name, _)| state.server(name)?.spec.preference_check.as_ref());
     let interval = Duration::from_millis(checks.map(|check| check.interval_ms).max()?);
     Some((interval + PREFERENCE_MARGIN).min(PREFERENCE_SETTLE_MAX))
 }

@@ -74,7 +74,7 @@ pub(super) fn preferred_target<'l>(
     load: impl FnOnce() -> &'l Load,
     (name, server): Member<'_>,
 ) -> Option<MachineName> {
-    state.server_extension(name)?.preference_check.as_ref().filter(|_| !SafetyRule::Preference.is_disabled())?;
+    state.server(name)?.spec.preference_check.as_ref().filter(|_| !SafetyRule::Preference.is_disabled())?;
     let from = &server.assignment().filter(|assignment| assignment.ready && assignment.moving.is_none())?.machine;
     let members = members(state, name, server);
     if preference::shortfall(state, &members, from).1 == 0 || preference::is_held(state, &members) {

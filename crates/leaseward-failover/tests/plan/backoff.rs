@@ -9,7 +9,7 @@ use crate::world::{World, machine, server};
 fn address_only(backoff_ms: &[u64]) -> World {
     let mut world = World::with_three_machines();
     world.server("vip", |spec| {
-        *spec = spec.clone().with_options(|options| options.kind = ServerKind::ResourcesOnly);
+        spec.kind = ServerKind::ResourcesOnly;
         (spec.restart.in_place, spec.restart.cluster, spec.restart.backoff_ms) = (0, 0, backoff_ms.to_vec());
     });
     world.apply_plan();

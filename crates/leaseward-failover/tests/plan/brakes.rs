@@ -100,7 +100,7 @@ fn consecutive_host_losses_mark_a_server_as_poison() {
 fn address_alone_is_never_poison() {
     let mut world = World::with_three_machines();
     world.machine_with("m4", |profile| profile.start_slots = 1);
-    world.server("a", |spec| *spec = spec.clone().with_options(|options| options.kind = ServerKind::ResourcesOnly));
+    world.server("a", |spec| spec.kind = ServerKind::ResourcesOnly);
     lose_hosts(&mut world, &["m1", "m2", "m3"]);
     check(&mut world, &expect!["assign a to m4 (MachineLost) proof Grace(100)\n"]);
 }

@@ -9,7 +9,7 @@ use leaseward_state::command::ServerReport;
 use leaseward_state::network::LinkFault::{NoCarrier, Recovering};
 use leaseward_state::order::Action;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{HookStep, ServerExtension, ServerKind, ServerSpec, ServerStatus, StuckStep, Wanted};
+use leaseward_state::server::{HookStep, ServerKind, ServerSpec, ServerStatus, StuckStep, Wanted};
 use leaseward_state::service::{Activation, MigrationPolicy, ServiceAction, ServiceReport, ServiceSpec};
 use leaseward_state::{Command, Reply, ServiceName, Term};
 
@@ -59,16 +59,15 @@ impl Fixture {
     }
 
     fn put(&mut self, name: &str, service: Option<&str>, change: impl FnOnce(&mut ServerSpec)) -> Reply {
-        let (mut spec, mut added) = (ServerSpec::new(["serve"]), ServerExtension::default());
+        let mut spec = ServerSpec::new(["serve"]);
         change(&mut spec);
-        added.with_service = service.map(|name| name.parse().expect("a name"));
-        let put = Command::PutServer { server: server(name), spec: spec.into(), if_version: None };
-        self.world.apply(put.extended(added, self.world.state.server_extension(&server(name))))
+        spec.with_service = service.map(|name| name.parse().expect("a name"));
+        self.world.apply(Command::replace_server(&self.world.state, server(name), spec, None))
     }
 
     fn put_address(&mut self, change: impl FnOnce(&mut ServerSpec)) {
         self.put("ip", Some("db"), |spec| {
-            *spec = spec.clone().with_options(|options| options.kind = ServerKind::ResourcesOnly);
+            spec.kind = ServerKind::ResourcesOnly;
             (spec.restart.in_place, spec.restart.cluster) = (0, 0);
             add_address(spec, "10.1.0.50");
             change(spec);

@@ -5,7 +5,7 @@ use std::assert_matches;
 use leaseward_failover::predict::predict;
 use leaseward_state::command::Assign;
 use leaseward_state::poll::Respond;
-use leaseward_state::server::{Cause, FenceLevel, Mount, OcfResource, ServerExtension, ServerKind, ServerSpec, Wanted};
+use leaseward_state::server::{Cause, FenceLevel, Mount, OcfResource, ServerKind, ServerSpec, Wanted};
 use leaseward_state::unit::{DiskIdentity, FoundMount, MountStatus, ReportMounts, UnitsPoll, unit_wait};
 use leaseward_state::{Command, Refusal, Reply, Term};
 
@@ -83,7 +83,7 @@ fn spec_with_another_servers_disk_is_refused_in_any_spelling() {
         let params = [("device".into(), device.into()), ("directory".into(), "/b".into())].into();
         let agent = "heartbeat:Filesystem".into();
         let resource = OcfResource { agent, params, monitor_interval_ms: 1_000, monitor_timeout_ms: 1_000 };
-        ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::Ocf(resource))
+        ServerSpec { kind: ServerKind::Ocf(resource), ..ServerSpec::new([""; 0]) }
     };
     let apart = |spec| ServerSpec { apart_from: vec![server("db")], ..spec };
     for (first, second, is_refused) in [
@@ -166,9 +166,8 @@ fn servers_that_are_kept_apart_may_have_their_machines_own_disks() {
 #[test]
 fn instances_of_a_per_machine_server_run_on_their_own_disks_but_not_on_a_shared_one() {
     for (device, running) in [("/own/a", 3), ("/dev/a", 1)] {
-        let (mut world, mut added) = (World::with_three_machines(), ServerExtension::default());
-        added.per_machine = true;
-        world.apply(put("each", spec(device, "m1 m2 m3")).extended(added, None));
+        let mut world = World::with_three_machines();
+        world.apply(put("each", ServerSpec { per_machine: true, ..spec(device, "m1 m2 m3") }));
         let mut plan = world.plan(Term(1));
         leaseward_failover::InstancePlanner::default().extend(&mut plan, &world.state, ms(0), Term(1));
         plan.commands.into_iter().for_each(|command| drop(world.apply(command)));

@@ -6,7 +6,7 @@ use leaseward_failover::predict::predict_deaths;
 use leaseward_state::command::Assign;
 use leaseward_state::network::LinkFault;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{Cause, ServerExtension, ServerSpec, Wanted};
+use leaseward_state::server::{Cause, ServerSpec, Wanted};
 use leaseward_state::{Command, Entry, Reply, Term};
 
 use crate::run::{add_address, relate};
@@ -23,31 +23,27 @@ impl World {
     }
 
     /// Changes a server's spec, or defines the server.
-    pub(crate) fn edit(&mut self, name: &str, change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) {
+    pub(crate) fn edit(&mut self, name: &str, change: impl FnOnce(&mut ServerSpec)) {
         let name = server(name);
         let mut spec = self.state.server(&name).map_or_else(|| ServerSpec::new(["serve"]), |it| it.spec.clone());
-        let existing = self.state.server_extension(&name).cloned();
-        let mut added = existing.clone().unwrap_or_default();
-        change(&mut spec, &mut added);
-        self.apply(
-            Command::PutServer { server: name, spec: spec.into(), if_version: None }.extended(added, existing.as_ref()),
-        );
+        change(&mut spec);
+        self.apply(Command::replace_server(&self.state, name, spec, None));
     }
 
     /// Defines a server, and returns the steps that follow.
     pub(crate) fn add(&mut self, name: &str, priority: i32, weight: u32, candidates: &[&str]) -> String {
-        self.edit(name, |spec, _| {
+        self.edit(name, |spec| {
             (spec.priority, spec.weight, spec.candidates) = (priority, weight, machines(candidates));
         });
         self.converge()
     }
 
     pub(crate) fn separate(&mut self, name: &str, other: &str) {
-        self.edit(name, |spec, _| spec.apart_from = vec![server(other)]);
+        self.edit(name, |spec| spec.apart_from = vec![server(other)]);
     }
 
     pub(crate) fn opt_in(&mut self, name: &str) {
-        self.edit(name, |_, added| added.preemptible = true);
+        self.edit(name, |spec| spec.preemptible = true);
     }
 }
 
@@ -91,7 +87,7 @@ fn preemption_is_opt_in_and_ends_when_capacity_returns() {
 #[test]
 fn a_lost_link_displaces() {
     let mut world = pair(1, &["m2", "m1"]);
-    world.edit("db", |spec, _| add_address(spec, "10.1.0.50"));
+    world.edit("db", |spec| add_address(spec, "10.1.0.50"));
     world.link("m3", Some(LinkFault::Down));
     assert_eq!(world.converge(), "-minor +minor@m1&-db +db@m2");
 }
@@ -102,13 +98,13 @@ fn displacement_must_help_and_respects_pauses() {
         |world| world.pause("minor", pause()),
         |world| world.pause("db", pause()),
         |world| world.cordon("m2", "repair"),
-        |world| world.edit("minor", |spec, _| spec.priority = 10),
-        |world| world.edit("minor", |spec, _| spec.migrates = false),
-        |world| world.edit("db", |spec, _| spec.weight = 2),
-        |world| world.edit("db", |spec, _| spec.needs_sets = vec!["app".into()]),
+        |world| world.edit("minor", |spec| spec.priority = 10),
+        |world| world.edit("minor", |spec| spec.migrates = false),
+        |world| world.edit("db", |spec| spec.weight = 2),
+        |world| world.edit("db", |spec| spec.needs_sets = vec!["app".into()]),
         |world| {
             world.server("disk", |spec| spec.candidates = machines(&["m3"]));
-            world.edit("db", |spec, _| relate(spec, &["disk"], None));
+            world.edit("db", |spec| relate(spec, &["disk"], None));
         },
     ];
     for (number, obstacle) in obstacles.into_iter().enumerate() {
@@ -123,7 +119,7 @@ fn displacement_must_help_and_respects_pauses() {
 fn prerequisite_moves_for_its_dependent() {
     let mut world = pair(1, &["m2", "m1"]);
     world.close("m3");
-    world.edit("db", |spec, _| relate(spec, &["minor"], None));
+    world.edit("db", |spec| relate(spec, &["minor"], None));
     assert_eq!(world.converge(), "-minor +minor@m1 +db@m2");
 }
 
@@ -200,7 +196,7 @@ fn displacement_treats_a_group_as_a_unit() {
 fn an_outdated_displacement_is_refused() {
     let changes: [fn(&mut World); 4] = [
         |world| world.pause("minor", pause()),
-        |world| world.edit("minor", |spec, _| spec.priority = 99),
+        |world| world.edit("minor", |spec| spec.priority = 99),
         |world| world.set_wanted("db", Wanted::Stopped),
         |world| world.close("m1"),
     ];

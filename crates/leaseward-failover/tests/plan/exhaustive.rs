@@ -48,7 +48,7 @@ fn fewest_moves<'a>(state: &State, choices: &Choices<'a>, chosen: &mut Vec<&'a M
         let is_valid = Some(weight + record.spec.weight) <= state.machine(to)?.profile.capacity
             && placed().all(|(other, it, is_here)| match is_here {
                 true => !it.spec.apart_from.contains(name) && !record.spec.apart_from.contains(other),
-                false => record.spec.options().with.as_ref() != Some(other),
+                false => record.spec.with.as_ref() != Some(other),
             });
         is_valid.then_some(())?;
         chosen.push(to);

@@ -65,15 +65,15 @@ fn every_kind_of_move_fails_and_is_not_repeated() {
         |world| world.move_to("db", "m2"),
         |world| world.drain("m1", "repair"),
         |world| world.link("m1", Some(LinkFault::NoCarrier)),
-        |world| world.edit("db", |spec, _| spec.candidates = machines(&["m2"])),
+        |world| world.edit("db", |spec| spec.candidates = machines(&["m2"])),
         |world| {
-            world.edit("db", |spec, _| {
+            world.edit("db", |spec| {
                 (spec.candidates, spec.failback) = (machines(&["m2", "m1"]), Failback::AutoAfter(1));
             });
         },
         |world| world.server("new", |spec| (spec.weight, spec.candidates) = (2, machines(&["m1"]))),
         |world| {
-            world.edit("db", |spec, added| (spec.candidates, added.preemptible) = (machines(&["m1"]), true));
+            world.edit("db", |spec| (spec.candidates, spec.preemptible) = (machines(&["m1"]), true));
             world.server("new", |spec| (spec.priority, spec.weight, spec.candidates) = (1, 2, machines(&["m1"])));
         },
     ];

@@ -8,7 +8,7 @@ use leaseward_failover::predict::predict;
 use leaseward_failover::{InstancePlanner, InstanceRollout, InstanceSet, awaited_servers};
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{HealthCheck, Hook, INSTANCE_SOAK, Probe, ServerExtension, ServerSpec, Wanted};
+use leaseward_state::server::{HealthCheck, Hook, INSTANCE_SOAK, Probe, ServerSpec, Wanted};
 use leaseward_state::service::{
     Duty, DutyResult, MigrationPolicy, Position, ReplicaAction, ReplicaHook, ServiceAction, ServiceExtension,
     ServiceReport, ServiceSpec,
@@ -22,10 +22,9 @@ use crate::world::{Rng, World, machine, machines, ms, server};
 const ROLLED: &str = "-db.m1 +db.m1@m1 -db.m2 +db.m2@m2 -db.m3 +db.m3@m3";
 
 fn put(name: &str, command: &str, change: impl FnOnce(&mut ServerSpec)) -> Command {
-    let (mut spec, mut added) = (ServerSpec::new([command]), ServerExtension::default());
-    added.per_machine = true;
+    let mut spec = ServerSpec { per_machine: true, ..ServerSpec::new([command]) };
     change(&mut spec);
-    Command::PutServer { server: server(name), spec: spec.into(), if_version: None }.extended(added, None)
+    Command::PutServer { server: server(name), spec: spec.into(), if_version: None }
 }
 
 fn primary() -> ServiceName {

@@ -56,7 +56,7 @@ fn a_paused_group_starts_again_in_order() {
     let mut world = in_maintenance();
     world.policy(|policy| policy.maintenance = None);
     world.server("web", |spec| {
-        *spec = spec.clone().with_options(|it| (it.with, it.after) = (Some(server("pay")), vec![server("pay")]));
+        (spec.with, spec.after) = (Some(server("pay")), vec![server("pay")]);
     });
     assert_eq!(world.converge(), "+web@m2");
     world.policy(|policy| policy.maintenance = Some(Pause { why: String::new(), until: None }));

@@ -11,8 +11,8 @@ use crate::world::{World, machine, machines, ms, server};
 fn add_check(world: &mut World, name: &str) {
     let command = vec!["/bin/good".to_owned()];
     let check = StandbyCheck { command, user: None, interval_ms: 1_000, timeout_ms: 1_000, rise: 2, fall: 2 };
-    world.edit(name, |spec, added| {
-        (spec.candidates, added.preference_check) = (machines(&["m1", "m2", "m3"]), Some(check));
+    world.edit(name, |spec| {
+        (spec.candidates, spec.preference_check) = (machines(&["m1", "m2", "m3"]), Some(check));
     });
 }
 
@@ -84,7 +84,7 @@ fn failover_prefers_a_passing_machine_and_takes_a_failing_one() {
 #[test]
 fn failback_and_moves_go_only_where_the_check_passes() {
     let world = &mut running();
-    world.edit("vip", |spec, _| spec.failback = Failback::AutoAfter(500));
+    world.edit("vip", |spec| spec.failback = Failback::AutoAfter(500));
     assert_eq!(checked(world, "-m1"), "-vip +vip@m2");
     assert!(move_objection(&world.state, &server("vip"), &machine("m1")).is_some_and(|why| why.contains("move back")));
     assert_eq!(checked(world, "-m2 -m3"), "");
@@ -148,7 +148,7 @@ fn check_that_fails_under_the_servers_load_backs_off_and_is_reported_until_it_ca
 #[test]
 fn failback_to_a_machine_that_cannot_carry_the_load_backs_off_too() {
     let world = &mut running();
-    world.edit("vip", |spec, _| spec.failback = Failback::AutoAfter(500));
+    world.edit("vip", |spec| spec.failback = Failback::AutoAfter(500));
     assert_eq!(run_under_load(world, 200, &["m1"]), [0, 10, 20, 30, 40, 70, 80, 140, 150]);
     assert_eq!(world.machine_of("vip").unwrap(), "m2");
 }
@@ -157,6 +157,6 @@ fn failback_to_a_machine_that_cannot_carry_the_load_backs_off_too() {
 fn changed_check_ends_the_hold() {
     let world = &mut running();
     run_under_load(world, 70, &["m1", "m2", "m3"]);
-    world.edit("vip", |_, added| added.preference_check.as_mut().unwrap().command = vec!["/bin/better".into()]);
+    world.edit("vip", |spec| spec.preference_check.as_mut().unwrap().command = vec!["/bin/better".into()]);
     assert_eq!(run_under_load(world, 10, &["m1", "m2", "m3"]), [0]);
 }

@@ -21,7 +21,7 @@ fn guest(spec: &mut ServerSpec) {
     let (agent, params) = ("heartbeat:VirtualDomain".into(), [].into());
     let resource = OcfResource { agent, params, monitor_interval_ms: 1_000, monitor_timeout_ms: 1_000 };
     spec.command.clear();
-    *spec = spec.clone().with_options(|options| options.kind = ServerKind::Ocf(resource));
+    spec.kind = ServerKind::Ocf(resource);
 }
 
 fn hook(spec: &mut ServerSpec, step: HookStep) {

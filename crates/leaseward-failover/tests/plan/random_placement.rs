@@ -23,9 +23,9 @@ fn sometimes(rng: &mut Rng, one_in: u64, names: &[&'static str]) -> Option<&'sta
 
 /// The state refuses contradictory specs.
 fn define(world: &mut World, rng: &mut Rng, name: &str, has_relations: bool) {
-    world.edit(name, |spec, added| {
+    world.edit(name, |spec| {
         (spec.priority, spec.weight) = (rng.below(4) as i32, rng.below(3) as u32);
-        (added.preemptible, spec.migrates) = (rng.below(2) == 0, rng.below(12) > 0);
+        (spec.preemptible, spec.migrates) = (rng.below(2) == 0, rng.below(12) > 0);
         spec.candidates = machines(&MACHINES);
         spec.candidates.retain(|_| rng.below(2) == 0);
         spec.apart_from = sometimes(rng, 2, &SERVERS).map(server).into_iter().collect();
@@ -83,7 +83,7 @@ fn check_settled(before: &World, world: &World, has_relations: bool) {
     for (name, now) in state.servers().filter(|(_, it)| it.wanted == Wanted::Running) {
         let old = before.state.server(name).expect("it exists");
         if old.is_staying() && !has_relations {
-            assert!(now.is_staying() || state.server_extension(name).is_some(), "{name} was stopped");
+            assert!(now.is_staying() || now.spec.preemptible, "{name} was stopped");
             assert!(old.paused.is_none() || now.is_staying() && old.last_token == now.last_token, "{name} is paused");
         }
         let is_down = matches!(now.placement, Placement::Unplaced { .. });

@@ -27,7 +27,7 @@ fn each_kind_of_change_moves_the_whole_group() {
     world.policy(|policy| policy.candidates = machines(&["m2", "m3"]));
     moves_to(world, "m2");
     label(world, "m3", "east");
-    world.edit("app", |spec, _| spec.labels = [("zone".into(), "east".into())].into());
+    world.edit("app", |spec| spec.labels = [("zone".into(), "east".into())].into());
     moves_to(world, "m3");
     label(world, "m3", "west");
     assert_eq!(world.converge(), "");
@@ -43,7 +43,7 @@ fn misplaced_server_stays_until_its_failure_on_the_only_candidate_expires() {
     assert_eq!(world.converge(), "+a@m1");
     world.dead("a", Some("exit 1"));
     assert_eq!(world.converge(), "+a@m2");
-    world.edit("a", |spec, _| spec.candidates = machines(&["m1"]));
+    world.edit("a", |spec| spec.candidates = machines(&["m1"]));
     world.clock(60_000);
     assert_eq!(world.converge(), "");
     assert!(warning(world, "a").contains("m1: the server failed there"));

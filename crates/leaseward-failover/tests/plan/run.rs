@@ -8,9 +8,7 @@ use leaseward_state::{Command, Reply, Term};
 use crate::world::{World, machine, server};
 
 pub(crate) fn relate(spec: &mut ServerSpec, after: &[&str], with: Option<&str>) {
-    *spec = spec.clone().with_options(|options| {
-        (options.after, options.with) = (after.iter().copied().map(server).collect(), with.map(server));
-    });
+    (spec.after, spec.with) = (after.iter().copied().map(server).collect(), with.map(server));
 }
 
 pub(crate) fn add_address(spec: &mut ServerSpec, ip: &str) {

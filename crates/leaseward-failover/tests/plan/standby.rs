@@ -7,7 +7,7 @@ use leaseward_failover::predict::{predict, predict_deaths};
 use leaseward_state::extended::Orders;
 use leaseward_state::machine::MachinePoll;
 use leaseward_state::poll::Respond;
-use leaseward_state::server::{Failback, ManagerKind, ServerExtension, ServerSpec, Wanted};
+use leaseward_state::server::{Failback, ManagerKind, ServerSpec, Wanted};
 use leaseward_state::standby::{CheckKind, ReportStandby, Standby, StandbyCheck, StandbyPoll};
 use leaseward_state::{Command, Reply, Revision, UnixMillis};
 
@@ -15,12 +15,13 @@ use crate::run::relate;
 use crate::world::{World, machine, machines, ms, server};
 
 fn put(change: impl FnOnce(&mut ServerSpec, &mut StandbyCheck)) -> Command {
-    let (mut spec, mut added) = (ServerSpec::new(["serve"]), ServerExtension::default());
+    let mut spec = ServerSpec::new(["serve"]);
     spec.candidates = machines(&["m1", "m2", "m3"]);
     let command = vec!["/bin/fit".to_owned()];
-    let check = StandbyCheck { command, user: None, interval_ms: 1_000, timeout_ms: 1_000, rise: 2, fall: 2 };
-    change(&mut spec, added.standby_check.insert(check));
-    Command::PutServer { server: server("web"), spec: spec.into(), if_version: None }.extended(added, None)
+    let mut check = StandbyCheck { command, user: None, interval_ms: 1_000, timeout_ms: 1_000, rise: 2, fall: 2 };
+    change(&mut spec, &mut check);
+    spec.standby_check = Some(check);
+    Command::PutServer { server: server("web"), spec: spec.into(), if_version: None }
 }
 
 fn report(world: &World, name: &str, passed: bool) -> Command {

@@ -54,7 +54,7 @@ fn every_obstacle_on_the_only_standby_is_reported() {
         ),
         (
             |world| {
-                world.edit("app", |spec, _| {
+                world.edit("app", |spec| {
                     relate(spec, &[], Some("db"));
                     spec.candidates = machines(&["m1"]);
                 });
@@ -63,7 +63,7 @@ fn every_obstacle_on_the_only_standby_is_reported() {
         ),
         (
             |world| {
-                world.edit("app", |spec, _| {
+                world.edit("app", |spec| {
                     relate(spec, &[], Some("db"));
                     spec.migrates = false;
                 });
@@ -71,7 +71,7 @@ fn every_obstacle_on_the_only_standby_is_reported() {
             "app in its group has auto_migrate = false",
         ),
         (
-            |world| world.edit("db", |spec, _| spec.needs_sets = vec!["app".into()]),
+            |world| world.edit("db", |spec| spec.needs_sets = vec!["app".into()]),
             "config/app is missing, and no version is pending",
         ),
     ];
@@ -189,7 +189,7 @@ fn device_may_be_absent_if_a_hook_or_a_prerequisite_can_create_it() {
         let world = with_disk(&["m2", "m3"], |world, spec| {
             world.server("first", |first| {
                 if is_address {
-                    *first = ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::ResourcesOnly);
+                    *first = ServerSpec { kind: ServerKind::ResourcesOnly, ..ServerSpec::new([""; 0]) };
                     add_address(first, "10.1.0.50");
                 }
             });

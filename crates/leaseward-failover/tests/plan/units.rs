@@ -9,23 +9,21 @@ use leaseward_state::machine::MachinePoll;
 use leaseward_state::order::Action;
 use leaseward_state::poll::Respond;
 use leaseward_state::server::{
-    FenceEarned, FenceLevel, InheritedTimeouts, Mount, ServerExtension, ServerKind, ServerSpec, Wanted, server_grace_ms,
+    FenceEarned, FenceLevel, InheritedTimeouts, Mount, ServerKind, ServerSpec, Wanted, server_grace_ms,
 };
 use leaseward_state::unit::{ReportUnits, UnitStatus, UnitTimeouts, UnitsPoll, unit_wait};
 use leaseward_state::{Command, Reply, Revision, Term};
 
 use crate::world::{World, machine, machines, ms, server};
 
-pub(crate) fn put_as(name: &str, change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) -> Command {
-    let mut spec = ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::ResourcesOnly);
-    let mut added = ServerExtension::default();
-    (spec.candidates, added.unit) = (machines(&["m1", "m2", "m3"]), Some("nginx.service".into()));
-    change(&mut spec, &mut added);
-    let stored = ServerExtension::default();
-    Command::PutServer { server: server(name), spec: spec.into(), if_version: None }.extended(added, Some(&stored))
+pub(crate) fn put_as(name: &str, change: impl FnOnce(&mut ServerSpec)) -> Command {
+    let mut spec = ServerSpec { kind: ServerKind::ResourcesOnly, ..ServerSpec::new([""; 0]) };
+    (spec.candidates, spec.unit) = (machines(&["m1", "m2", "m3"]), Some("nginx.service".into()));
+    change(&mut spec);
+    Command::PutServer { server: server(name), spec: spec.into(), if_version: None }
 }
 
-fn put(change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) -> Command {
+fn put(change: impl FnOnce(&mut ServerSpec)) -> Command {
     put_as("web", change)
 }
 
@@ -46,14 +44,14 @@ fn reported(world: &mut World, reports: &str) -> String {
     world.converge()
 }
 
-fn defined(change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) -> World {
+fn defined(change: impl FnOnce(&mut ServerSpec)) -> World {
     let mut world = World::with_three_machines();
     assert_eq!(world.apply(put(change)), Reply::Version(1));
     world
 }
 
 fn running() -> World {
-    let mut world = defined(|_, _| ());
+    let mut world = defined(|_| ());
     assert_eq!(reported(&mut world, "+m1 -m2 +m3"), "+web@m1");
     world.reload()
 }
@@ -66,7 +64,7 @@ fn assert_refused(world: &mut World, command: Command, text: &str) {
 
 #[test]
 fn the_first_start_waits_for_every_connected_candidate_but_not_for_an_old_agent() {
-    let mut world = defined(|_, _| ());
+    let mut world = defined(|_| ());
     assert_eq!(reported(&mut world, "+m2 +m3"), "");
     world.assert_plan("waiting for m1 to check nginx.service");
     assert_eq!(reported(&mut world.reload(), "+m1"), "+web@m1");
@@ -78,7 +76,7 @@ fn the_first_start_waits_for_every_connected_candidate_but_not_for_an_old_agent(
 
 #[test]
 fn a_machine_without_a_good_report_is_no_last_resort() {
-    let mut world = defined(|_, _| ());
+    let mut world = defined(|_| ());
     world.clock(15_000);
     assert_eq!(reported(&mut world, "-m1 -m2"), "");
     world.assert_plan("m1: it is masked; m2: it is masked; m3: its agent has not checked nginx.service");
@@ -86,14 +84,14 @@ fn a_machine_without_a_good_report_is_no_last_resort() {
 
 #[test]
 fn a_sole_stray_is_adopted_and_several_block_the_start() {
-    let mut world = defined(|_, _| ());
+    let mut world = defined(|_| ());
     assert_eq!(reported(&mut world, "+m1 !m2 !m3"), "");
     world.assert_plan("nginx.service runs without the lease on m2, m3: run `systemctl stop nginx.service` there");
     assert_eq!(reported(&mut world, "+m2"), "+web@m3");
     assert_eq!(reported(&mut world, "!m1 +m3"), "", "a later stray does not disturb the running server");
 
     let mount = Mount { device: "/dev/a".into(), at: "/srv".into(), fs_type: "ext4".into(), options: Vec::new() };
-    let mut world = defined(|spec, _| spec.mounts.push(Mount { fs_type: "gfs2".into(), ..mount }));
+    let mut world = defined(|spec| spec.mounts.push(Mount { fs_type: "gfs2".into(), ..mount }));
     assert_eq!(reported(&mut world, "+m1 !m2 +m3"), "");
     assert_eq!(reported(&mut world, "+m2"), "+web@m1");
 }
@@ -113,7 +111,7 @@ fn a_failover_skips_an_unfit_machine_and_a_report_ends_with_its_session() {
 #[test]
 fn predictions_assume_that_a_new_unit_is_installed_and_use_its_grace() {
     let world = World::with_three_machines();
-    let predictions = predict(&world.state, &put(|_, _| ())).expect("it is accepted");
+    let predictions = predict(&world.state, &put(|_| ())).expect("it is accepted");
     assert_eq!(predictions[0].to, Some(machine("m1")));
 
     let world = running();
@@ -126,13 +124,13 @@ fn predictions_assume_that_a_new_unit_is_installed_and_use_its_grace() {
         [FenceLevel::F0, FenceLevel::F1, FenceLevel::F2].map(|it| grace(&world, it)),
         [None, Some(2_000), Some(500)]
     );
-    assert_eq!(grace(&defined(|spec, _| spec.grace_ms = Some(200)), FenceLevel::F2), Some(200));
+    assert_eq!(grace(&defined(|spec| spec.grace_ms = Some(200)), FenceLevel::F2), Some(200));
 }
 
 #[test]
 fn the_guard_stays_wherever_the_unit_may_run_and_goes_with_the_server() {
     let mut world = running();
-    world.apply(put(|spec, _| spec.candidates = machines(&["m3"])));
+    world.apply(put(|spec| spec.candidates = machines(&["m3"])));
     assert_eq!(["m1", "m2", "m3"].map(|name| guarded(&world, name).len()), [1, 0, 1]);
     assert_eq!(UnitsPoll(machine("m2")).respond(&world.state).1.others[&server("web")], "nginx.service");
     assert_eq!(world.converge(), "-web +web@m3");
@@ -147,11 +145,11 @@ fn the_guard_stays_wherever_the_unit_may_run_and_goes_with_the_server() {
 
 #[test]
 fn the_unit_changes_only_while_no_instance_can_be_alive() {
-    let other = || put(|_, added| added.unit = Some("haproxy.service".into()));
-    let command = || put(|spec, added| (*spec, added.unit) = (ServerSpec::new(["nginx"]), None));
+    let other = || put(|spec| spec.unit = Some("haproxy.service".into()));
     let mut world = running();
+    let command = Command::replace_server(&world.state, server("web"), ServerSpec::new(["nginx"]), None);
     assert_refused(&mut world, other(), "leaseward server stop web");
-    assert_refused(&mut world, command(), "leaseward server stop web");
+    assert_refused(&mut world, command, "leaseward server stop web");
     let mut lost = world.reload();
     lost.close("m1");
     assert_refused(&mut lost, other(), "while the server may run");
@@ -165,29 +163,21 @@ fn the_unit_changes_only_while_no_instance_can_be_alive() {
 
 #[test]
 fn two_servers_share_a_unit_only_on_separate_machines() {
-    let mut world = defined(|spec, _| spec.candidates = machines(&["m1", "m2"]));
+    let mut world = defined(|spec| spec.candidates = machines(&["m1", "m2"]));
     for candidates in [&["m2", "m3"][..], &[]] {
-        assert_refused(
-            &mut world,
-            put_as("copy", |spec, _| spec.candidates = machines(candidates)),
-            "server/web already",
-        );
+        assert_refused(&mut world, put_as("copy", |spec| spec.candidates = machines(candidates)), "server/web already");
     }
-    assert_eq!(world.apply(put_as("copy", |spec, _| spec.candidates = machines(&["m3"]))), Reply::Version(1));
+    assert_eq!(world.apply(put_as("copy", |spec| spec.candidates = machines(&["m3"]))), Reply::Version(1));
 }
 
 #[test]
 fn each_instance_of_a_per_machine_server_adopts_its_own_stray() {
-    let mut world = defined(|_, added| added.per_machine = true);
+    let mut world = defined(|spec| spec.per_machine = true);
     let mut plan = world.plan(Term(1));
     InstancePlanner::default().extend(&mut plan, &world.state, ms(0), Term(1));
     plan.commands.into_iter().for_each(|command| drop(world.apply(command)));
     assert_eq!(reported(&mut world, "!m1 !m2 -m3"), "+web.m1@m1&+web.m2@m2");
-    assert_refused(
-        &mut world,
-        put(|_, added| (added.per_machine, added.unit) = (true, Some("b.service".into()))),
-        "may run",
-    );
+    assert_refused(&mut world, put(|spec| (spec.per_machine, spec.unit) = (true, Some("b.service".into()))), "may run");
 }
 
 #[test]
@@ -195,16 +185,16 @@ fn an_agent_that_cannot_read_the_unit_gets_no_usable_spec() {
     let world = running();
     let view = || MachinePoll(machine("m1"), Revision(0)).respond(&world.state);
     assert!(view().into_released().has_withheld());
-    assert!(!view().read().0.has_withheld());
+    assert!(!view().read().has_withheld());
 }
 
 #[test]
 fn inherited_stop_timeout_is_opt_in_and_extends_a_drain() {
     let both = InheritedTimeouts { start: true, stop: true };
     let results = [InheritedTimeouts::default(), both].map(|inherited| {
-        let mut world = defined(|_, added| added.inherited_timeouts = inherited);
+        let mut world = defined(|spec| spec.inherited_timeouts = inherited);
         assert_eq!(reported(&mut world, "+m1 +m2 +m3"), "+web@m1");
-        assert!(!MachinePoll(machine("m1"), Revision(0)).respond(&world.state).read().0.has_withheld());
+        assert!(!MachinePoll(machine("m1"), Revision(0)).respond(&world.state).read().has_withheld());
 
         let (mut status, session) =
             (UnitStatus::default(), world.state.machine(&machine("m1")).unwrap().session.unwrap());

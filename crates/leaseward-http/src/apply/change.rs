@@ -11,7 +11,7 @@ use leaseward_state::config::spec::SetSpec;
 use leaseward_state::lease::LeaseCommand;
 use leaseward_state::notify::{NotifyCommand, ReceiverName, ReceiverSpec};
 use leaseward_state::policy::{KeyHistory, Policy, SetKeyHistory, key_history};
-use leaseward_state::server::{ServerExtension, ServerSpec, is_pruned};
+use leaseward_state::server::{ServerSpec, is_pruned};
 use leaseward_state::service::{ServiceAction, ServiceExtension, ServiceSpec};
 use leaseward_state::timer::{TimerCommand, TimerExtension, TimerSpec};
 use leaseward_state::{Code, Command, Revision, ServerName, ServiceName, SetName, State, TimerName};
@@ -31,7 +31,7 @@ pub(super) enum Target {
     Policy(Box<Policy>, u64, KeyHistory),
     Receiver(ReceiverName, Option<Box<ReceiverSpec>>),
     Set(SetName, Option<Box<(SetSpec, SetExtension)>>),
-    Server(ServerName, Option<Box<(ServerSpec, ServerExtension)>>),
+    Server(ServerName, Option<Box<ServerSpec>>),
     Service(ServiceName, Option<Box<(ServiceSpec, ServiceExtension)>>),
     Timer(TimerName, Option<Box<(TimerSpec, TimerExtension)>>),
 }
@@ -109,8 +109,7 @@ impl Change {
                 matches_stored(new, state.set(name).map(|it| &*it.spec), state.set_extension(name))
             }
             Target::Server(name, Some(new)) => {
-                matches_stored(new, state.server(name).map(|it| &it.spec), state.server_extension(name))
-                    && !is_pruned(state, name)
+                state.server(name).is_some_and(|old| old.spec == **new) && !is_pruned(state, name)
             }
             Target::Service(name, Some(new)) => matches_stored(
                 new,
@@ -174,7 +173,7 @@ impl Change {
             Target::Set(name, None) => {
                 return vec![put_set(name, Default::default()), Command::RemoveSet { set: name.clone() }];
             }
-            Target::Server(name, Some(new)) => put_server(state, name, new.0.clone(), new.1.clone()),
+            Target::Server(name, Some(new)) => put_server(state, name, (**new).clone()),
             Target::Server(name, None) => Command::RemoveServer { server: name.clone(), if_version },
             Target::Service(name, Some(new)) => ServiceAction::Put { spec: new.0.clone(), if_version }
                 .on(name)
@@ -189,10 +188,9 @@ impl Change {
     }
 }
 
-pub(super) fn put_server(state: &State, name: &ServerName, spec: ServerSpec, extension: ServerExtension) -> Command {
+pub(super) fn put_server(state: &State, name: &ServerName, spec: ServerSpec) -> Command {
     let if_version = Some(state.server(name).map_or(0, |server| server.version));
-    Command::PutServer { server: name.clone(), spec: spec.into(), if_version }
-        .extended(extension, state.server_extension(name))
+    Command::replace_server(state, name.clone(), spec, if_version)
 }
 
 fn stored(state: &State, object_name: &str, spec: &Spec) -> Result<Target, Fault> {
@@ -212,11 +210,7 @@ fn stored(state: &State, object_name: &str, spec: &Spec) -> Result<Target, Fault
             let new = file.to_checked(state.set(&set).map_or(&[][..], |old| &old.spec.ignore[..]))?;
             Target::Set(set, Some(new.into()))
         }
-        Spec::Server(file) => {
-            let server = name(object_name)?;
-            let (spec, extension) = file.to_stored()?;
-            Target::Server(server, Some((spec, extension.at_level(state.feature_level())).into()))
-        }
+        Spec::Server(file) => Target::Server(name(object_name)?, Some(file.to_stored()?.into())),
         Spec::Service(file) => Target::Service(name(object_name)?, Some(file.to_stored()?.into())),
         Spec::Timer(file) => {
             Target::Timer(name(object_name)?, Some(timer::routes::stored(state, &name(object_name)?, file)?.into()))

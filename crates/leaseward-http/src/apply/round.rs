@@ -9,9 +9,7 @@
 
 use leaseward_state::command::Condition;
 use leaseward_state::limits::ATOMIC_COMMANDS_MAX;
-use leaseward_state::server::{
-    Placement, Server, ServerCommand, ServerExtension, ServerKind, ServerSpec, Wanted, is_pruned,
-};
+use leaseward_state::server::{Placement, Server, ServerCommand, ServerKind, ServerSpec, Wanted, is_pruned};
 use leaseward_state::{Code, Command, Entry, Event, Reply, ServerName, State, Term};
 
 use super::change::{Change, Target, put_server};
@@ -78,12 +76,11 @@ impl<'a> Round<'a> {
         for change in &self.remaining {
             if let Target::Server(name, Some(new)) = &change.target
                 && self.state.server(name).is_none()
-                && new.0.options().with.is_some_and(|other| self.state.server(&other).is_none())
+                && new.with.as_ref().is_some_and(|other| self.state.server(other).is_none())
                 && round.commands.len() < ATOMIC_COMMANDS_MAX / 4
             {
-                let mut extension = ServerExtension::default();
-                extension.per_machine = new.1.per_machine;
-                round.push(vec![put_server(&self.state, name, ServerSpec::new(["false"]), extension)]).ok()?;
+                let placeholder = ServerSpec { per_machine: new.per_machine, ..ServerSpec::new(["false"]) };
+                round.push(vec![put_server(&self.state, name, placeholder)]).ok()?;
                 placed.push(change.index);
             }
         }
@@ -123,10 +120,9 @@ impl<'a> Round<'a> {
     fn step(&mut self, change: &Change, all_changes: &[&Change], force: bool) -> Result<bool, Box<Problem>> {
         let mut commands = change.commands(&self.state);
         match &change.target {
-            Target::Server(name, Some(stored)) => {
-                let (spec, extension) = &**stored;
+            Target::Server(name, Some(spec)) => {
                 if !force {
-                    check_satisfiable(&self.state, name, spec, extension)?;
+                    check_satisfiable(&self.state, name, spec)?;
                     check_restart(&self.state, name, spec)?;
                 }
                 if self.awaits_address(name, spec) {
@@ -206,17 +202,14 @@ impl<'a> Round<'a> {
                 && new_specs(&self.remaining)
                     .any(|(_, spec)| shares_address(&old.spec, spec) || old.spec.shared_device(spec).is_some())
             {
-                let spec = ServerSpec { addresses: Vec::new(), mounts: Vec::new(), ..old.spec.clone() };
-                let spec = spec.with_options(|options| {
-                    if let ServerKind::Ocf(resource) = &mut options.kind {
-                        resource.params.remove("device");
-                    }
-                });
-                let mut extension = self.state.server_extension(name).cloned().unwrap_or_default();
-                extension.unprobed.clear();
-                extension.prefixes.clear();
+                let mut spec = ServerSpec { addresses: Vec::new(), mounts: Vec::new(), ..old.spec.clone() };
+                spec.unprobed.clear();
+                spec.prefixes.clear();
+                if let ServerKind::Ocf(resource) = &mut spec.kind {
+                    resource.params.remove("device");
+                }
                 // After a refusal, the replacement reports that the address or the disk is in use.
-                self.push(vec![put_server(&self.state, name, spec, extension)]).ok();
+                self.push(vec![put_server(&self.state, name, spec)]).ok();
             }
         }
     }
@@ -247,7 +240,7 @@ fn follow_up(state: &State, name: &ServerName, old: &Server, all: &[&Change]) ->
 
 fn new_specs<'a>(changes: &'a [&'a Change]) -> impl Iterator<Item = (&'a ServerName, &'a ServerSpec)> {
     changes.iter().filter_map(|change| match &change.target {
-        Target::Server(name, Some(stored)) => Some((name, &stored.0)),
+        Target::Server(name, Some(spec)) => Some((name, &**spec)),
         _ => None,
     })
 }

@@ -213,8 +213,8 @@ async fn check_units(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     for change in changes {
-        let Target::Server(name, Some(stored)) = &change.target else { continue };
-        let survey = survey(api, state, name, &stored.0, &stored.1).await;
+        let Target::Server(name, Some(spec)) = &change.target else { continue };
+        let survey = survey(api, state, name, spec).await;
         match survey.verdict(is_dry_run) {
             Err(problem) if !force => errors.push(Problem { part: Some(change.index), ..*problem }),
             _ => warnings.extend(survey.warnings()),

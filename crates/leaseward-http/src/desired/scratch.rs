@@ -75,21 +75,18 @@ impl Scratch {
             Spec::Server(file) => {
                 // A spec with a `todo` is valid. It is refused only when it is applied.
                 let finished = ServerFile { todo: Vec::new(), ..file.clone() };
-                let (stored_spec, mut extension) = finished.to_stored()?;
+                let mut stored = finished.to_stored()?;
                 let server = parse(name)?;
                 // A faulty file is also tried without some of its keys, which may have defined the other form.
-                if state.server(&server).is_some() && state.is_per_machine(&server) != extension.per_machine {
+                if state.server(&server).is_some() && state.is_per_machine(&server) != stored.per_machine {
                     return Self::new().put(name, spec, live);
                 }
 
                 let is_linked = |other: &ServerName| self.is_linking && state.server(other).is_some();
-                let spec = stored_spec.with_options(|options| {
-                    options.after.retain(is_linked);
-                    options.with.take_if(|other| !is_linked(other));
-                });
-                extension.with_service.take_if(|service| !self.is_linking || state.service(service).is_none());
-                let stored = state.server_extension(&server);
-                Command::PutServer { server, spec: spec.into(), if_version: None }.extended(extension, stored)
+                stored.after.retain(is_linked);
+                stored.with.take_if(|other| !is_linked(other));
+                stored.with_service.take_if(|service| !self.is_linking || state.service(service).is_none());
+                Command::replace_server(state, server, stored, None)
             }
             Spec::Service(file) => {
                 let (mut spec, extension) = file.to_stored()?;

@@ -198,7 +198,7 @@ fn stored(state: &State, kind: Kind, name: &str) -> Option<Spec> {
         Kind::Receiver => Spec::Receiver(ReceiverFile::from_stored(state.receiver_spec(&name.parse().ok()?)?)),
         Kind::Server => {
             let server = name.parse().ok()?;
-            Spec::Server(ServerFile::from_stored(name, &state.server(&server)?.spec, state.server_extension(&server)))
+            Spec::Server(ServerFile::from_spec(name, &state.server(&server)?.spec))
         }
         Kind::Service => {
             let service = name.parse().ok()?;

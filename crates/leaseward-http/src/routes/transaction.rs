@@ -37,7 +37,7 @@ async fn transaction(
     }
 
     let conditions = body.conditions.iter().map(condition).collect::<Result<_, _>>()?;
-    // These commands depend on a server's extension or a set's key, which may have just changed.
+    // These commands depend on a server's stored spec or a set's key, which may have just changed.
     let reads =
         body.operations.iter().any(|change| matches!(change, Change::PutServer { .. } | Change::Publish { .. }));
     let state = if reads { api.read_linearizable().await? } else { api.local_state() };
@@ -67,11 +67,8 @@ fn condition(condition: &Condition) -> Result<command::Condition, Fault> {
 async fn command(api: &Api, state: &leaseward_state::State, operation: Change) -> Result<Command, Fault> {
     Ok(match operation {
         Change::PutServer { server, spec, if_version } => {
-            let (spec, extension) = restored(state, Kind::Server, &server, *spec)?.to_stored()?;
-            let server = name(&server)?;
-            let stored = state.server_extension(&server);
-            Command::PutServer { server, spec: spec.into(), if_version }
-                .extended(extension.at_level(state.feature_level()), stored)
+            let spec = restored(state, Kind::Server, &server, *spec)?.to_stored()?;
+            Command::replace_server(state, name(&server)?, spec, if_version)
         }
         Change::RemoveServer { server } => Command::RemoveServer { server: name(&server)?, if_version: None },
         Change::SetWanted { server, wanted } => Command::SetWanted {

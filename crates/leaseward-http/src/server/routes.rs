@@ -13,7 +13,7 @@ use leaseward_failover::restart_objection;
 use leaseward_failover::validate::{UnsatisfiableSpec, misfit};
 use leaseward_state::command::Condition;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{ServerExtension, ServerSpec, Wanted};
+use leaseward_state::server::{ServerSpec, Wanted};
 use leaseward_state::{Code, Command, MachineName, Refusal, Reply, Revision, ServerName};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -137,17 +137,15 @@ async fn put(
     }
 
     let state = api.read_linearizable().await?;
-    let (spec, extension) = restored(&state, Kind::Server, server.as_str(), file)?.to_stored()?;
-    let extension = extension.at_level(state.feature_level());
+    let spec = restored(&state, Kind::Server, server.as_str(), file)?.to_stored()?;
     // A retry must not be refused because of its own effect.
     if !params.force && api.stored_reply(&write, 0, &state).is_none() {
-        check_satisfiable(&state, &server, &spec, &extension)?;
+        check_satisfiable(&state, &server, &spec)?;
         check_restart(&state, &server, &spec)?;
-        super::unit::survey(&api, &state, &server, &spec, &extension).await.verdict(write.dry_run)?;
+        super::unit::survey(&api, &state, &server, &spec).await.verdict(write.dry_run)?;
     }
 
-    let command = Command::PutServer { server: server.clone(), spec: spec.into(), if_version: write.version() }
-        .extended(extension, state.server_extension(&server));
+    let command = Command::replace_server(&state, server.clone(), spec, write.version());
     let (revision, _) = api.commit_single(&write, command).await?;
     let is_new = api.local_state().server(&server).is_some_and(|found| found.created == revision);
     server_response(&api, &server, revision, if is_new { StatusCode::CREATED } else { StatusCode::OK })
@@ -188,10 +186,9 @@ pub(crate) fn check_satisfiable(
     state: &leaseward_state::State,
     server: &ServerName,
     spec: &ServerSpec,
-    extension: &ServerExtension,
 ) -> Result<(), Box<Problem>> {
     // Instances need no spare capacity, because they do not fail over.
-    match misfit(state, server, &ServerSpec { migrates: spec.migrates && !extension.per_machine, ..spec.clone() }) {
+    match misfit(state, server, &ServerSpec { migrates: spec.migrates && !spec.per_machine, ..spec.clone() }) {
         None => Ok(()),
         Some(reason @ UnsatisfiableSpec::Nowhere(_)) => {
             Err(problem::of(Code::NoEligibleMachine, reason.to_string()).into())

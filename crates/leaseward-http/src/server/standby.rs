@@ -18,7 +18,7 @@ fn describe(kind: CheckKind, result: Standby<'_>) -> String {
 
 /// Returns the result on each machine that should run a server's check.
 pub(super) fn results(state: &State, kind: CheckKind, name: &ServerName) -> Vec<StandbyResult> {
-    if state.server_extension(name).is_none_or(|extension| kind.of(extension).is_none()) {
+    if state.server(name).is_none_or(|server| kind.of(&server.spec).is_none()) {
         return Vec::new();
     }
     let results = state.machines().filter_map(|(machine, _)| {

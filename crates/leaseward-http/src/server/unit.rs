@@ -4,7 +4,7 @@
 
 use futures_util::future::join_all;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
-use leaseward_state::server::{Placement, ServerExtension, ServerSpec, escape_warning};
+use leaseward_state::server::{Placement, ServerSpec, escape_warning};
 use leaseward_state::unit::{UnitObstacle, UnitTimeouts, unit_of};
 use leaseward_state::{Code, MachineName, ServerName, State};
 
@@ -56,14 +56,8 @@ impl Findings {
     }
 }
 
-pub(crate) async fn survey(
-    api: &Api,
-    state: &State,
-    name: &ServerName,
-    spec: &ServerSpec,
-    extension: &ServerExtension,
-) -> Survey {
-    let Some(unit) = extension.unit.clone() else {
+pub(crate) async fn survey(api: &Api, state: &State, name: &ServerName, spec: &ServerSpec) -> Survey {
+    let Some(unit) = spec.unit.clone() else {
         return Survey::default();
     };
     let (has_same_unit, stored) = (unit_of(state, name) == Some(&unit), state.server(name));
@@ -92,12 +86,12 @@ pub(crate) async fn survey(
         survey.add(machine, found);
         if let Some(AgentQueryResult::UnitSetup { hazards, warnings, timeouts_ms }) = setup.flatten() {
             let own = timeouts_ms.map(|(start_ms, stop_ms)| UnitTimeouts { start_ms, stop_ms });
-            let overruled = own.map(|own| own.overruled_by(&survey.unit, spec, extension.inherited_timeouts));
+            let overruled = own.map(|own| own.overruled_by(&survey.unit, spec, spec.inherited_timeouts));
             survey.hazards.add(machine, hazards);
             survey.warnings.add(machine, warnings.into_iter().chain(overruled.into_iter().flatten()));
         }
     }
-    if spec.mounts.is_empty() && (extension.per_machine || survey.strays.len() == 1) {
+    if spec.mounts.is_empty() && (spec.per_machine || survey.strays.len() == 1) {
         survey.strays.clear();
     }
     survey

@@ -130,7 +130,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         instances: Vec::new(),
         instance_of: state.instance(name).map(|instance| instance.of.to_string()),
         removing: is_pruned(state, name),
-        spec: ServerFile::from_stored(name.as_str(), &server.spec, state.server_extension(name)),
+        spec: ServerFile::from_spec(name.as_str(), &server.spec),
         created: server.created.into(),
         modified: server.modified.into(),
     }

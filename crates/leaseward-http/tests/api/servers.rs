@@ -254,8 +254,8 @@ async fn added_key_is_stored_shown_and_removed() {
     assert_eq!((shown["vips"][0].get("probe"), &shown["vips"][1]["probe"]), (None, &json!(false)));
     // `server diff` compares the shown spec with this form of the file.
     let normalized = |probe| {
-        let (spec, added) = serde_json::from_value::<ServerFile>(with_probe(probe)).unwrap().to_stored().unwrap();
-        json!(ServerFile::from_stored("web", &spec, Some(&added)))
+        let spec = serde_json::from_value::<ServerFile>(with_probe(probe)).unwrap().to_stored().unwrap();
+        json!(ServerFile::from_spec("web", &spec))
     };
     assert_eq!(shown, normalized(false));
     assert_ne!(shown, normalized(true));

@@ -106,13 +106,12 @@ fn programs(spec: &ServerSpec, user: Option<&User>) -> Vec<Finding> {
     let path = spec.environment.get("PATH").map_or(DEFAULT_PATH, String::as_str);
     let lookup = Lookup { path, directory: spec.directory.as_deref().unwrap_or("/"), mounts: &spec.mounts, user };
     let mut findings = Vec::from_iter(prepare::program(spec).map(|program| lookup.check("command", &[program])));
-    let options = spec.options();
-    if let Some(Reload::Command(argv)) = &options.reload {
+    if let Some(Reload::Command(argv)) = &spec.reload {
         findings.push(lookup.check("command", argv).about("reload command"));
     }
 
     // Paths on the server's own mounts are skipped, because they may not be mounted here.
-    if let Some(path) = options.env_file.filter(|path| !lookup.is_on_mount(Path::new(path))) {
+    if let Some(path) = spec.env_file.clone().filter(|path| !lookup.is_on_mount(Path::new(path))) {
         // The hook may create the file.
         let state = if spec.hooks.contains_key(&HookStep::PreStart) { State::Warning } else { State::Failed };
         let steps = [HookStep::PreStart, HookStep::PostStart, HookStep::PreStop, HookStep::PostStop];

@@ -54,7 +54,7 @@ impl ServerResources {
     /// Returns what is behind the failure of a teardown, if a reset may be needed.
     pub(crate) async fn obstacle(&self, failure: &StepFailure) -> Option<Obstacle> {
         let record = self.record().ok()??;
-        let active = match self.spec.options().kind {
+        let active = match self.spec.kind.clone() {
             ServerKind::Ocf(resource) if self.files.ocf().exists() => Some(resource),
             _ => None,
         };

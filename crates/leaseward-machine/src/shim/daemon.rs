@@ -100,7 +100,7 @@ fn wait_for(reaper: &mut Reaper<'_>, main: Pid) -> Result<Exit, Killed> {
 /// Begins a stop, with the server's stop command or signal.
 pub(super) fn request_stop(reaper: &mut Reaper<'_>) {
     let (mut main, spec) = (current_main(reaper), reaper.server.spec());
-    let named = spec.and_then(|spec| spec.options().stop_signal?.to_string().parse().ok());
+    let named = spec.and_then(|spec| spec.stop_signal.as_ref()?.to_string().parse().ok());
     let is_from_keyboard = matches!(reaper.server.order.work, Work::Command) && take_keyboard_signal();
     let mut notice = if is_from_keyboard { Notice::Keyboard } else { Notice::Signal };
     let stop_command = spec.map(|spec| &spec.stop_command).filter(|command| !command.is_empty());

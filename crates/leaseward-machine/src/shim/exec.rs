@@ -57,7 +57,7 @@ impl Job {
             Work::Captured { spec, files_open } => (spec, &None, files_open),
         };
         let account = Account::lookup(spec.user.as_deref())?;
-        let file = env_file::read(spec.options().env_file.as_deref(), &account)?;
+        let file = env_file::read(spec.env_file.as_deref(), &account)?;
         let mut trusted = merge(order, spec, &account, BTreeMap::new());
         let untrusted = file.variables.keys().filter(|_| file.writable.is_some());
         let untrusted = untrusted.map(|name| (name.clone(), trusted.remove(name))).collect();
@@ -228,7 +228,7 @@ pub(crate) fn environment(
     spec: &ServerSpec,
     account: &Account,
 ) -> Result<BTreeMap<String, String>, String> {
-    let file = env_file::read(spec.options().env_file.as_deref(), account)?;
+    let file = env_file::read(spec.env_file.as_deref(), account)?;
     Ok(merge(order, spec, account, file.variables))
 }
 
@@ -240,7 +240,7 @@ fn merge(
 ) -> BTreeMap<String, String> {
     let mut merged = account.variables.clone();
     merged.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
-    merged.extend(spec.variables());
+    merged.extend(spec.environment.clone());
     merged.extend(from_file);
     // Last, so that a spec cannot claim another token.
     merged.extend(lease_variables(order).map(|(key, value)| (key.to_owned(), value)));

@@ -97,7 +97,7 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet, relay: Opt
     let Ok(mut reaper) = Reaper::new(link, server, signals) else { return 1 };
     reaper.relay = relay;
     let announce = || report(link, &Report::Here);
-    let kind = server.spec().map(|spec| spec.options().kind).unwrap_or_default();
+    let kind = server.spec().map(|spec| spec.kind.clone()).unwrap_or_default();
     let first = match kind.has_command() {
         true => server.job.start(announce),
         false => {

@@ -108,10 +108,9 @@ impl Neighbours {
 
 /// Returns whether a spec names a server as a prerequisite. `with` does so for the instance of a per-machine server.
 fn starts_after(spec: &ServerSpec, server: &str) -> bool {
-    let options = spec.options();
     let is_instance_of = |name: &str| server.strip_prefix(name).is_some_and(|rest| rest.starts_with('.'));
-    options.after.iter().any(|name| name.as_str() == server || is_instance_of(name.as_str()))
-        || options.with.is_some_and(|name| is_instance_of(name.as_str()))
+    spec.after.iter().any(|name| name.as_str() == server || is_instance_of(name.as_str()))
+        || spec.with.as_ref().is_some_and(|name| is_instance_of(name.as_str()))
 }
 
 /// Waits until no other server has a mount on the volume of this one.

@@ -79,7 +79,7 @@ pub(crate) fn program(spec: &ServerSpec, resource: &OcfResource) -> String {
 
 /// Returns the command of an action, or `None` if the server is not an OCF resource.
 pub(crate) fn action(server: &str, spec: &ServerSpec, name: &str, timeout: Duration) -> Option<Exec> {
-    let ServerKind::Ocf(resource) = spec.options().kind else { return None };
+    let ServerKind::Ocf(resource) = &spec.kind else { return None };
     let (provider, kind) = resource.agent.split_once(':').unwrap_or_default();
     // Agents treat a monitor with interval 0 as a probe.
     let interval = if name == "monitor" { resource.monitor_interval_ms } else { 0 };

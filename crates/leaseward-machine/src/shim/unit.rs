@@ -207,7 +207,7 @@ impl Unit<'_, '_> {
     fn write_variables(&self) -> Result<(), String> {
         let from_lease = lease_variables(self.reaper.server.order).map(|(name, value)| (name.to_owned(), value));
         let path = self.run.lease().variables();
-        let text = environment_file(self.spec.variables().into_iter().chain(from_lease));
+        let text = environment_file(self.spec.environment.clone().into_iter().chain(from_lease));
         let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path);
         let written = file.and_then(|mut file| std::io::Write::write_all(&mut file, text.as_bytes()));
         written.map_err(|e| format!("write {}: {e}", path.display()))

@@ -6,7 +6,7 @@ use std::time::Duration;
 use leaseward_os::Backoff;
 use leaseward_state::Failure;
 use leaseward_state::name::ServerName;
-use leaseward_state::server::{Certificate, Exit, ServerOptions, ServerSpec};
+use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::token::FencingToken;
 use tokio::sync::{Mutex, Notify, oneshot, watch};
 use tokio::task::AbortHandle;
@@ -335,14 +335,15 @@ pub(super) fn order(config: &SupervisorConfig, boot_id: &str, server: &ServerNam
 
 /// Rejects a spec that cannot be run.
 pub(super) fn check(spec: &ServerSpec) -> Result<(), String> {
-    if ServerOptions::read(&spec.environment)?.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {
+    spec.check_readable()?;
+    if spec.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {
         return Err("the command is empty".to_owned());
     }
     let texts = spec.command.iter().chain(&spec.stop_command).chain(spec.environment.values());
     if texts.chain(spec.environment.keys()).any(|text| text.contains('\0')) {
         return Err("the server spec contains a NUL byte".to_owned());
     }
-    if spec.variables().keys().any(|key| key.is_empty() || key.contains('=')) {
+    if spec.environment.keys().any(|key| key.is_empty() || key.contains('=')) {
         return Err("an environment variable name is empty or contains `=`".to_owned());
     }
     resources::check(spec)?;

@@ -81,7 +81,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Returns `None` if a live process is a healthy one.
     pub(super) fn from_spec(spec: &ServerSpec, unit: Option<TimedUnit>, is_ready: bool) -> Option<Self> {
-        let (kind, mut check) = (spec.options().kind, spec.check.clone());
+        let (kind, mut check) = (spec.kind.clone(), spec.check.clone());
         let awaited = match &kind {
             ServerKind::Simple | ServerKind::ResourcesOnly => {
                 unit.as_ref().map(|unit| format!("{} to start", unit.name))

@@ -531,7 +531,7 @@ impl Owner {
         checks.take().inspect(AbortHandle::abort);
         let (link, init, token, unit) = (link.clone(), init.clone(), entry.token, entry.unit.clone());
 
-        let is_ocf = matches!(entry.spec.options().kind, leaseward_state::server::ServerKind::Ocf(_));
+        let is_ocf = matches!(entry.spec.kind, leaseward_state::server::ServerKind::Ocf(_));
         let volume = is_ocf.then(|| crate::files::Files::new(&self.config.run_dir, server.as_str()));
 
         // `pre_stop` may need the server to respond.

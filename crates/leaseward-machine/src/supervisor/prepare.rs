@@ -51,7 +51,7 @@ impl Supervisor {
             ("LEASEWARD_ADDRESSES", join(spec.addresses.iter().map(|each| each.ip.as_str()).collect())),
             ("LEASEWARD_MOUNTS", join(spec.mounts.iter().map(|each| each.at.as_str()).collect())),
         ];
-        let mut environment: BTreeMap<String, String> = spec.variables();
+        let mut environment: BTreeMap<String, String> = spec.environment.clone();
         environment.extend(step_variables.map(|(key, value)| (key.to_owned(), value)));
 
         let log = files::log_path(&config.log_dir, server);
@@ -81,8 +81,8 @@ impl Supervisor {
 
 /// Returns the program that starts a server, if it has one.
 pub(crate) fn program(spec: &ServerSpec) -> Option<String> {
-    match spec.options().kind {
-        ServerKind::Ocf(resource) => Some(ocf::program(spec, &resource)),
+    match &spec.kind {
+        ServerKind::Ocf(resource) => Some(ocf::program(spec, resource)),
         ServerKind::ResourcesOnly => None,
         _ => Some(spec.command.first().cloned().unwrap_or_default()),
     }

@@ -78,7 +78,7 @@ impl Prober {
         pid: u32,
         reloading: Arc<Mutex<()>>,
     ) -> Self {
-        let context = match spec.options().kind {
+        let context = match spec.kind {
             ServerKind::Simple => None,
             ServerKind::Forking { .. } | ServerKind::Ocf(_) => Some(CheckContext::Server),
             ServerKind::ResourcesOnly => Some(CheckContext::Host),

@@ -230,7 +230,7 @@ async fn failing_ocf_stop_needs_a_reset_only_for_an_active_resource_that_is_no_s
             monitor_timeout_ms: 60_000,
         };
         spec.environment.insert("OCF_ROOT".to_owned(), root.display().to_string());
-        let spec = spec.with_options(|options| options.kind = ServerKind::Ocf(resource));
+        let spec = ServerSpec { kind: ServerKind::Ocf(resource), ..spec };
 
         let device = Device::new(&fixture);
         let (supervisor, _, mut events) = supervise(&fixture).await;

@@ -44,6 +44,7 @@ pub(crate) fn spec() -> ServerSpec {
         failback: Failback::AutoAfter(11),
         manager: ManagerKind::Agent,
         needs_sets: vec!["app".into()],
+        ..ServerSpec::new([""; 0])
     }
 }
 

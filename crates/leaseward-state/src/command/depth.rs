@@ -16,7 +16,7 @@ fn fits(command: &Command, levels: u32) -> bool {
         Command::As { command, .. } | Command::Authorized { command, .. } | Command::Extended { put: command, .. } => {
             std::slice::from_ref(&**command)
         }
-        _ => return true,
+        _ => return command.lowered().is_none_or(|stored| fits(&stored, levels)),
     };
     levels > 0 && inner.iter().all(|command| fits(command, levels - 1))
 }

@@ -153,6 +153,10 @@ impl Command {
     /// Returns the feature level that this command came with, or 0 if the first release had it.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
+        if let Some(stored) = self.lowered() {
+            return stored.feature_level();
+        }
+
         match self {
             Self::As { command, .. } => command.feature_level().max(PRINCIPALS),
             Self::Authorized { command, .. } => command.feature_level().max(SAFEGUARDS),

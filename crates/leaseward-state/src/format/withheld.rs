@@ -4,9 +4,10 @@
 
 use std::sync::Arc;
 
+use super::spelling::Spelling;
 use crate::config::spec::SetSpec;
 use crate::name::{ServerName, ServiceName, SetName, TimerName};
-use crate::server::{Hook, ServerOptions, ServerSpec};
+use crate::server::{Hook, ServerSpec};
 use crate::service::ServiceSpec;
 use crate::timer::TimerSpec;
 
@@ -26,22 +27,14 @@ pub enum OrderedSpec<'a> {
 }
 
 impl OrderedSpec<'_> {
-    pub(crate) fn name(&self) -> &str {
-        match self {
-            Self::Server(name, _) => name.as_str(),
-            Self::Service(name, _) => name.as_str(),
-            Self::Timer(name, _) => name.as_str(),
-            Self::Set(name, _) => name.as_str(),
-        }
-    }
-
     pub(crate) fn withhold(self) {
         let command = vec![PROGRAM.to_owned()];
         match self {
             Self::Server(_, spec) => {
                 spec.command = command;
                 // Unreadable options fail the start before any mount or address is set up.
-                spec.environment.insert(ServerOptions::KEY.to_owned(), String::new());
+                spec.spelling.0 = Spelling::Unreadable("".into());
+                *spec = spec.without_extension();
             }
             Self::Service(_, spec) => Arc::make_mut(spec).activate = command,
             Self::Timer(_, spec) => Arc::make_mut(spec).command = command,

@@ -23,8 +23,8 @@ use std::sync::Arc;
 
 use self::control::{change_pause, change_wanted, order_restart};
 use self::fence::expire_server;
-use self::group::{indexed_options, wake_prerequisites};
-use super::{Placement, Server, ServerOptions, ServerSpec, Servers, Wanted};
+use self::group::{index_relations, wake_prerequisites};
+use super::{Placement, Server, ServerSpec, Servers, Wanted};
 use crate::command::Outcome;
 use crate::event::Event;
 use crate::failure::Failure;
@@ -32,10 +32,9 @@ use crate::lease::LeaseState;
 use crate::limits::TEXT_BYTES_MAX;
 use crate::name::ServerName;
 use crate::policy::Pause;
-use crate::record::stored::{DocRow, stored};
+use crate::record::stored::stored;
 use crate::refusal::{Refusal, not_found};
 use crate::server::marks::ServerMarks;
-use crate::server::spec::ServerExtension;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 
@@ -43,7 +42,7 @@ stored!(Servers: all, extensions, instances, planned_moves, exemptions, tried, m
 
 impl Capability for Servers {
     const HOOKS: Hooks = Hooks {
-        loaded: index_relations,
+        loaded: finish_loading,
         check_invariants: check_servers,
         clock_stepped: |state, step| {
             let has_times = |server: &Server| server.paused.is_some() || !server.failures.is_empty();
@@ -57,11 +56,6 @@ impl Capability for Servers {
         },
         ..Hooks::NONE
     };
-}
-
-impl DocRow for ServerExtension {
-    const TABLE: &str = "server_extensions";
-    type Key = ServerName;
 }
 
 pub(crate) fn set_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
@@ -125,14 +119,14 @@ fn delete_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) 
         state.machines.orders_changed(&instance.machine, state.revision());
     }
     write_record(state, name, None);
-    state.servers.extensions.remove(name);
+    state.servers.lower_extension(name, None);
     state.servers.exemptions.remove(name);
     state.servers.tried.remove(name);
     state.servers.marks.remove(name);
     state.servers.retries.remove(name);
     state.servers.mount_holds.remove(name);
     state.servers.relations.set_service(name, None);
-    state.servers.relations.set(name, &ServerOptions::default());
+    state.servers.relations.set(name, &[], None);
     events.push(Event::ServerRemoved { server: name.clone() });
 }
 
@@ -195,17 +189,21 @@ pub(crate) fn truncate_text(text: &str) -> String {
     text[..end].to_owned()
 }
 
-fn index_relations(state: &mut State) {
-    for (name, added) in state.servers.extensions.iter().filter(|(_, added)| added.with_service.is_some()) {
-        state.servers.relations.set_service(name, added.with_service.as_ref());
-    }
+fn finish_loading(state: &mut State) {
+    state.servers.lift_extensions();
+
+    let mut relations = state.servers.relations.clone();
     for (name, server) in state.servers.all.iter().filter(|(name, _)| !state.servers.instances.contains_key(*name)) {
-        let options = indexed_options(state, &server.spec);
-        state.servers.relations.set(name, &options);
+        index_relations(state, &mut relations, name, &server.spec);
+        if let Some(service) = &server.spec.with_service {
+            relations.set_service(name, Some(service));
+        }
     }
+    state.servers.relations = relations;
 }
 
 fn check_servers(state: &State) -> Result<(), String> {
+    state.servers.check_extensions()?;
     instances::check_instances(state)?;
 
     for (name, server) in state.servers() {

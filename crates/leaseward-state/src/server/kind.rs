@@ -1,29 +1,10 @@
-//! The options of a server. Their stored form is released (`legacy/server_options.rs`), so they gain no fields.
+//! How a server is started and reloaded. The names of the variants and fields are stored (`format/server_options.rs`).
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::SignalName;
-use crate::name::ServerName;
-
-/// Additional settings of a server. Read them with [`super::ServerSpec::options`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ServerOptions {
-    /// How the server is started and supervised.
-    pub kind: ServerKind,
-    /// The signal that stops the server; SIGTERM if none.
-    pub stop_signal: Option<SignalName>,
-    /// A file of variables on the server's machine. With a leading `-`, the file may be missing.
-    pub env_file: Option<String>,
-    /// How the server reloads its configuration.
-    pub reload: Option<Reload>,
-    /// Servers that start before this one and stop after it.
-    pub after: Vec<ServerName>,
-    /// The server whose machine this one shares.
-    pub with: Option<ServerName>,
-}
 
 /// How a server is started and supervised.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,27 +70,15 @@ pub enum Reload {
     Signal(SignalName),
 }
 
-impl ServerOptions {
-    /// Returns whether a process started with `self` is also the right one for `other`.
-    #[must_use]
-    pub fn runs_alike(&self, other: &Self) -> bool {
-        let same_kind = match (&self.kind, &other.kind) {
-            (ServerKind::Ocf(ours), ServerKind::Ocf(theirs)) => {
-                ours.agent == theirs.agent && ours.params == theirs.params
-            }
-            (ours, theirs) => ours == theirs,
-        };
-        same_kind && self.stop_signal == other.stop_signal && self.env_file == other.env_file
-    }
-
-    /// Returns whether the options need Leaseward's agent, as opposed to a control script.
-    #[must_use]
-    pub fn need_agent(&self) -> bool {
-        !self.runs_alike(&Self::default()) || self.reload.is_some()
-    }
-}
-
 impl ServerKind {
+    /// Returns whether a process started as `self` is also the right one for `other`.
+    pub(super) fn runs_alike(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Ocf(ours), Self::Ocf(theirs)) => ours.agent == theirs.agent && ours.params == theirs.params,
+            (ours, theirs) => ours == theirs,
+        }
+    }
+
     /// Returns whether a server of this kind needs a command.
     #[must_use]
     pub fn has_command(&self) -> bool {

@@ -2,8 +2,6 @@
 
 mod rearrange;
 
-use std::sync::Arc;
-
 use super::apply::truncate;
 use super::held_mounts::query::{held_on, mounted_dependent};
 use super::relations::reachable;
@@ -11,7 +9,6 @@ use super::{Cause, Placement, Server, ServerStatus};
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::policy::Pause;
 use crate::rules::SafetyRule;
-use crate::server::spec::ServerExtension;
 use crate::state::State;
 use crate::token::Revision;
 use crate::unit::query::users::has_outdated_disks;
@@ -32,12 +29,6 @@ impl State {
     #[must_use]
     pub fn named_server(&self, name: &ServerName) -> Option<(&ServerName, &Server)> {
         self.servers.all.get_key_value(name).map(|(name, found)| (name, &**found))
-    }
-
-    /// Returns the added settings of a server, unless all have their defaults.
-    #[must_use]
-    pub fn server_extension(&self, name: &ServerName) -> Option<&ServerExtension> {
-        self.servers.extensions.get(name).map(Arc::as_ref)
     }
 
     /// Returns why a server is neither restarted nor moved now, if so: it is paused, or the whole cluster is.
@@ -75,7 +66,8 @@ impl State {
             return None;
         }
         let root = self.servers.relations.with.names.reachable(name).pop();
-        self.server_extension(root.unwrap_or(name))?.with_service.as_ref()
+        // While a spec is replaced, the index already has the new service.
+        self.servers.extensions.get(root.unwrap_or(name))?.with_service.as_ref()
     }
 
     /// Returns the servers that run with a service, including the members of their groups.

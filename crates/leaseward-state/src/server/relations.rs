@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use imbl::{OrdMap, OrdSet};
 
-use super::ServerOptions;
 use crate::name::{ServerName, ServiceName};
 
 /// Directed edges between servers.
@@ -71,9 +70,9 @@ pub(super) struct Relations {
 }
 
 impl Relations {
-    pub(super) fn set(&mut self, name: &ServerName, options: &ServerOptions) {
-        self.after.set(name, &options.after);
-        self.with.set(name, options.with.as_slice());
+    pub(super) fn set(&mut self, name: &ServerName, after: &[ServerName], with: Option<ServerName>) {
+        self.after.set(name, after);
+        self.with.set(name, with.as_slice());
     }
 
     pub(super) fn set_service(&mut self, name: &ServerName, service: Option<&ServiceName>) {

@@ -4,7 +4,8 @@
 //! - Variants are stored by position, so enums grow only at the end.
 //! - Agents implement each field as it is documented here.
 //!
-//! The format that operators write, with its defaults and validation, is in `leaseward-http`.
+//! The format that operators write, with its defaults and validation, is in `leaseward-http`. The stored form is in
+//! `format/server_spec.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,18 +14,21 @@ use serde::{Deserialize, Serialize};
 
 use super::FenceLevel;
 use super::hook::Hook;
-use crate::doc::document;
+use super::kind::{Reload, ServerKind};
+use super::signal::SignalName;
+use crate::format::spelling::OptionsSpelling;
 use crate::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
-use crate::name::{MachineName, ServerName};
+use crate::name::{MachineName, ServerName, ServiceName};
+use crate::standby::spec::StandbyCheck;
 
 /// An operator's definition of a server. A new version replaces the entire spec.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerSpec {
     /// The program and its arguments.
     pub command: Vec<String>,
     /// Run instead of SIGTERM to ask the server to stop, if not empty.
     pub stop_command: Vec<String>,
-    /// The environment as it is stored: [`Self::variables`] and [`Self::options`].
+    /// The environment variables.
     pub environment: BTreeMap<String, String>,
     /// The working directory; `/` if none.
     pub directory: Option<String>,
@@ -71,6 +75,39 @@ pub struct ServerSpec {
     pub manager: ManagerKind,
     /// Config sets that must be on the machine's disk before it starts.
     pub needs_sets: Vec<String>,
+    /// How the server is started and supervised.
+    pub kind: ServerKind,
+    /// The signal that stops the server; SIGTERM if none.
+    pub stop_signal: Option<SignalName>,
+    /// A file of variables on the server's machine. With a leading `-`, the file may be missing.
+    pub env_file: Option<String>,
+    /// How the server reloads its configuration.
+    pub reload: Option<Reload>,
+    /// Servers that start before this one and stop after it.
+    pub after: Vec<ServerName>,
+    /// The server whose machine this one shares.
+    pub with: Option<ServerName>,
+    /// The service on whose machine the server runs, and only while that service is active.
+    pub with_service: Option<ServiceName>,
+    /// Whether one instance runs on each matching machine.
+    pub per_machine: bool,
+    /// Whether a server of higher priority may stop it although no other machine can take it.
+    pub preemptible: bool,
+    /// The check that an idle machine must pass before it gets the server.
+    pub standby_check: Option<StandbyCheck>,
+    /// The check that makes a machine a better place for the server, whether or not the server runs there.
+    pub preference_check: Option<StandbyCheck>,
+    /// The systemd unit to run. The spec then has no command.
+    pub unit: Option<String>,
+    /// The timeouts that are left to that unit. The spec has the defaults for them, which still limit its hooks.
+    pub inherited_timeouts: InheritedTimeouts,
+    /// The floating addresses that are added without a duplicate-address probe.
+    pub unprobed: BTreeSet<IpAddr>,
+    /// The prefix lengths of the floating addresses that bring a route to their subnet.
+    pub prefixes: BTreeMap<IpAddr, u8>,
+    /// No setting: it lets a stored spec keep its bytes. It is public for `..ServerSpec::new(command)`.
+    #[doc(hidden)]
+    pub spelling: OptionsSpelling,
 }
 
 impl ServerSpec {
@@ -107,6 +144,22 @@ impl ServerSpec {
             state_file: None,
             manager: ManagerKind::Agent,
             needs_sets: Vec::new(),
+            kind: ServerKind::Simple,
+            stop_signal: None,
+            env_file: None,
+            reload: None,
+            after: Vec::new(),
+            with: None,
+            with_service: None,
+            per_machine: false,
+            preemptible: false,
+            standby_check: None,
+            preference_check: None,
+            unit: None,
+            inherited_timeouts: InheritedTimeouts::default(),
+            unprobed: BTreeSet::new(),
+            prefixes: BTreeMap::new(),
+            spelling: OptionsSpelling::default(),
         }
     }
 
@@ -126,8 +179,10 @@ impl ServerSpec {
     pub fn runs_alike(&self, other: &Self) -> bool {
         self.command == other.command
             && self.stop_command == other.stop_command
-            && self.variables() == other.variables()
-            && self.options().runs_alike(&other.options())
+            && self.environment == other.environment
+            && self.kind.runs_alike(&other.kind)
+            && self.stop_signal == other.stop_signal
+            && self.env_file == other.env_file
             && self.directory == other.directory
             && self.user == other.user
             && self.addresses == other.addresses
@@ -353,55 +408,4 @@ pub struct InheritedTimeouts {
     pub start: bool,
     /// Whether it has no `stop_grace`.
     pub stop: bool,
-}
-
-document! {
-    /// The settings that [`ServerSpec`] cannot gain, because its layout is released. Add new ones here.
-    pub struct ServerExtension {
-        /// The floating addresses that are added without a duplicate-address probe.
-        pub unprobed: BTreeSet<IpAddr> = since crate::feature::QUERIES,
-        /// Whether one instance runs on each matching machine. Only the leader reads it.
-        pub per_machine: bool = since crate::feature::REPLICAS,
-        /// The check that an idle machine must pass before it gets the server.
-        pub standby_check: Option<crate::standby::spec::StandbyCheck> = since crate::feature::REPLICAS,
-        /// The service on whose machine the server runs, and only while that service is active.
-        pub with_service: Option<crate::name::ServiceName> = since crate::feature::REPLICAS,
-        /// Whether a server of higher priority may stop it although no other machine can take it.
-        pub preemptible: bool = since crate::feature::REPLICAS,
-        /// The systemd unit to run. The spec then has no command.
-        pub unit: Option<String> = since crate::feature::UNITS,
-        /// The timeouts that are left to that unit. The spec has the defaults for them, which still limit its hooks.
-        pub inherited_timeouts: InheritedTimeouts = since crate::feature::SHARED_HOSTS,
-        /// The prefix lengths of the floating addresses that bring a route to their subnet.
-        pub prefixes: BTreeMap<IpAddr, u8> = since crate::feature::ADDRESS_PREFIXES,
-        /// The check that makes a machine a better place for the server, whether or not the server runs there.
-        pub preference_check: Option<crate::standby::spec::StandbyCheck> = since crate::feature::PREFERENCES,
-        #[cfg(test)]
-        pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
-    }
-}
-
-impl ServerExtension {
-    /// Returns it as a cluster of this feature level stores it. A spec that sets no timeouts is valid at every level, and
-    /// gets the defaults where it cannot leave them to its unit.
-    #[must_use]
-    pub fn at_level(mut self, level: u32) -> Self {
-        if level < crate::feature::SHARED_HOSTS {
-            self.inherited_timeouts = InheritedTimeouts::default();
-        }
-        self
-    }
-
-    /// Returns the settings that an agent needs to run the server. Any other would only stop it on an older agent.
-    pub(crate) fn for_agent(&self) -> Option<Self> {
-        let needed = Self {
-            unprobed: self.unprobed.clone(),
-            prefixes: self.prefixes.clone(),
-            unit: self.unit.clone(),
-            #[cfg(test)]
-            example: self.example,
-            ..Self::default()
-        };
-        (needed != Self::default()).then_some(needed)
-    }
 }

@@ -65,8 +65,8 @@ impl ServerSpec {
         if let Some(mount) = self.mounts.iter().find(|mount| needs_proof(mount)) {
             return Some(Survivor::Disk(mount.device.clone()));
         }
-        if let ServerKind::Ocf(resource) = self.options().kind {
-            return Some(Survivor::Resource(resource.agent));
+        if let ServerKind::Ocf(resource) = &self.kind {
+            return Some(Survivor::Resource(resource.agent.clone()));
         }
         if let Some(agent) = self.hooks.values().find_map(ocf_agent) {
             return Some(Survivor::Resource(agent.clone()));

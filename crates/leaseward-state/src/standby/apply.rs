@@ -107,7 +107,7 @@ fn all_checks(state: &State) -> Vec<(CheckKind, ServerName)> {
 }
 
 fn follow_spec(state: &mut State, kind: CheckKind, name: &ServerName) {
-    let check = state.server_extension(name).and_then(|added| kind.of(added)).cloned();
+    let check = state.server(name).and_then(|server| kind.of(&server.spec)).cloned();
     let Some((check, server)) = check.zip(state.server(name)) else {
         if state.standbys.remove(kind, name) {
             // A machine without a result may be in its first run.
@@ -118,7 +118,7 @@ fn follow_spec(state: &mut State, kind: CheckKind, name: &ServerName) {
 
     let addresses: Vec<_> = server.spec.addresses.iter().map(|address| address.ip.as_str()).collect();
     let mounts: Vec<_> = server.spec.mounts.iter().map(|mount| mount.at.as_str()).collect();
-    let mut variables = server.spec.variables();
+    let mut variables = server.spec.environment.clone();
     variables.insert("LEASEWARD_ADDRESSES".into(), addresses.join(" "));
     variables.insert("LEASEWARD_MOUNTS".into(), mounts.join(" "));
 

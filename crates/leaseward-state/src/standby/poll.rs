@@ -88,7 +88,7 @@ pub fn check_orders(state: &State, kind: CheckKind, machine: &MachineName) -> Ve
         Some(StandbyOrder {
             server: server.clone(),
             epoch: status.epoch,
-            check: kind.of(state.server_extension(server)?)?.clone(),
+            check: kind.of(&state.server(server)?.spec)?.clone(),
             variables: status.variables.clone(),
             passed: state.standbys.result(kind, server, machine).map(|result| result.failure.is_none()),
         })

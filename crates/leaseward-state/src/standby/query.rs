@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::spec::{CheckKind, StandbyCheck};
 use crate::failure::Failure;
 use crate::name::{MachineName, ServerName};
-use crate::server::spec::ServerExtension;
+use crate::server::spec::ServerSpec;
 use crate::state::State;
 
 /// What is known of a server's check on one machine. Its text omits the check's output.
@@ -97,10 +97,10 @@ impl State {
 impl CheckKind {
     /// Returns a server's check of this kind.
     #[must_use]
-    pub fn of(self, extension: &ServerExtension) -> Option<&StandbyCheck> {
+    pub fn of(self, spec: &ServerSpec) -> Option<&StandbyCheck> {
         match self {
-            Self::Standby => extension.standby_check.as_ref(),
-            Self::Preference => extension.preference_check.as_ref(),
+            Self::Standby => spec.standby_check.as_ref(),
+            Self::Preference => spec.preference_check.as_ref(),
         }
     }
 }

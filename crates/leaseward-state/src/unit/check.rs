@@ -11,12 +11,8 @@ use crate::server::{Placement, ServerSpec};
 use crate::state::State;
 
 /// Checks the `unit` and the disks of any server's new spec.
-pub(crate) fn check_definition(
-    state: &State,
-    name: &ServerName,
-    spec: &ServerSpec,
-    unit: Option<&str>,
-) -> Result<(), Refusal> {
+pub(crate) fn check_definition(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<(), Refusal> {
+    let unit = spec.unit.as_deref();
     unit.map_or(Ok(()), |unit| check_unit(unit, spec)).map_err(Refusal::Invalid)?;
     check_disks(state, name, spec)?;
 

@@ -6,7 +6,7 @@ use imbl::{OrdMap, OrdSet};
 
 use super::mounts::is_exclusive_disk;
 use crate::name::ServerName;
-use crate::server::{HookStep, Mount, OcfResource, ServerKind, ServerOptions, ServerSpec};
+use crate::server::{HookStep, Mount, OcfResource, ServerKind, ServerSpec};
 
 /// The OCF agent that mounts a file system.
 const FILESYSTEM_AGENT: &str = ":Filesystem";
@@ -27,7 +27,7 @@ impl ServerSpec {
     /// Returns whether the server's teardown can deactivate storage that another server has mounted.
     #[must_use]
     pub fn may_be_volume(&self) -> bool {
-        self.hooks.contains_key(&HookStep::PostStop) || matches!(self.options().kind, ServerKind::Ocf(_))
+        self.hooks.contains_key(&HookStep::PostStop) || matches!(self.kind, ServerKind::Ocf(_))
     }
 
     /// Returns a device of this spec that the other one names too, in any spelling.
@@ -39,9 +39,7 @@ impl ServerSpec {
     }
 
     fn ocf_mount(&self) -> Option<Mount> {
-        // Most specs need no parsing.
-        self.environment.get(ServerOptions::KEY).filter(|stored| stored.contains(FILESYSTEM_AGENT))?;
-        let ServerKind::Ocf(OcfResource { agent, params, .. }) = self.options().kind else { return None };
+        let ServerKind::Ocf(OcfResource { agent, params, .. }) = &self.kind else { return None };
         let param = |name: &str| params.get(name).map_or_else(String::new, |value| value.trim().to_owned());
 
         // The agent passes the device to `mount`, so it can be an option.
@@ -52,7 +50,7 @@ impl ServerSpec {
             _ => device,
         };
         let mount = Mount { device, at: param("directory"), fs_type: param("fstype"), options: vec![param("options")] };
-        agent.ends_with(FILESYSTEM_AGENT).then_some(mount)
+        (agent.ends_with(FILESYSTEM_AGENT) && !self.is_misspelled(FILESYSTEM_AGENT)).then_some(mount)
     }
 }
 

@@ -82,7 +82,7 @@ impl fmt::Display for UnitObstacle<'_> {
 /// Returns the systemd unit that a server is, if it is one.
 #[must_use]
 pub fn unit_of<'a>(state: &'a State, server: &ServerName) -> Option<&'a str> {
-    state.server_extension(server)?.unit.as_deref()
+    state.server(server)?.spec.unit.as_deref()
 }
 
 /// Returns the servers that an operator has defined as units, with those units.

@@ -14,8 +14,7 @@ const OWN_UNITS: [&str; 3] = ["leaseward", "leaseward-servers", "leaseward-shutd
 /// The first broken rule, with its fix.
 pub fn check_unit(unit: &str, spec: &ServerSpec) -> Result<(), String> {
     check_name(unit)?;
-    let options = spec.options();
-    if options.kind != ServerKind::ResourcesOnly || !spec.command.is_empty() {
+    if spec.kind != ServerKind::ResourcesOnly || !spec.command.is_empty() {
         return Err("`unit` replaces `command` and `ocf`: keep only one of them".into());
     }
     if spec.manager == ManagerKind::Ssh {
@@ -25,7 +24,7 @@ pub fn check_unit(unit: &str, spec: &ServerSpec) -> Result<(), String> {
     let owned_by_unit = [
         (spec.user.is_some(), "user", "User="),
         (spec.directory.is_some(), "cwd", "WorkingDirectory="),
-        (options.env_file.is_some(), "env_file", "EnvironmentFile="),
+        (spec.env_file.is_some(), "env_file", "EnvironmentFile="),
         (spec.limits != ResourceLimits::default(), "limits", "MemoryMax=, CPUQuota= or TasksMax="),
     ];
     match owned_by_unit.into_iter().find(|(is_set, ..)| *is_set) {

@@ -105,7 +105,7 @@ fn a_reboot_fences_an_ocf_resource_only_if_the_agent_found_it_stopped() {
             monitor_interval_ms: 1_000,
             monitor_timeout_ms: 1_000,
         };
-        let spec = ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::Ocf(resource));
+        let spec = ServerSpec { kind: ServerKind::Ocf(resource), ..ServerSpec::new([""; 0]) };
         apply(&mut state, Command::PutServer { server: server.clone(), spec: spec.into(), if_version: None });
         let (after, fence, cause) = (None, None, Cause::Started);
         let assign = Assign { server: server.clone(), machine: machine.clone(), session, after, fence, cause, term };

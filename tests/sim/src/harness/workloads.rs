@@ -98,7 +98,7 @@ impl Harness {
             pair.map(|(_, other)| name::<ServerName>(other))
         });
         self.checker.relate(server, with.as_ref(), after.as_ref());
-        ServerSpec::new(["true"]).with_options(|options| (options.with, options.after) = (with, Vec::from_iter(after)))
+        ServerSpec { with, after: Vec::from_iter(after), ..ServerSpec::new(["true"]) }
     }
 
     pub(super) fn define_service(&mut self, candidates: Vec<ServerName>) {

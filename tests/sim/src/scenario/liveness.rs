@@ -7,7 +7,7 @@ use leaseward_http::model::ServerFile;
 use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
 use leaseward_state::rules::SafetyRule;
-use leaseward_state::server::{Hook, HookStep, Mount, ServerExtension, ServerSpec};
+use leaseward_state::server::{Hook, HookStep, Mount, ServerSpec};
 use leaseward_state::standby::StandbyCheck;
 
 use super::{Scenario, Setup, machines};
@@ -111,7 +111,7 @@ pub(super) fn define(harness: &mut Harness, definitions: Vec<Definition>) {
         harness.checker.relate(&own, with.as_ref(), after.as_ref());
         let read = |text: &String| ServerFile::from_toml(text).and_then(|file| file.to_spec()).expect("a valid spec");
         let spec = it.written.as_ref().map_or_else(|| ServerSpec::new(["true"]), read);
-        let mut spec = spec.with_options(|it| (it.with, it.after) = (with, Vec::from_iter(after)));
+        let mut spec = ServerSpec { with, after: Vec::from_iter(after), ..spec };
         spec.candidates = it.candidates.iter().map(|machine| name(&format!("m{machine}"))).collect();
         (spec.weight, spec.apart_from) = (it.weight, Vec::from_iter(it.apart_from.map(server)));
         if it.has_disk {
@@ -123,11 +123,11 @@ pub(super) fn define(harness: &mut Harness, definitions: Vec<Definition>) {
             harness.checker.site(|site| site.disk_servers.insert(own.clone()));
         }
 
-        let (mut added, command) = (ServerExtension::default(), vec!["/check".into()]);
+        let command = vec!["/check".into()];
         let check = StandbyCheck { command, user: None, interval_ms: 100, timeout_ms: 100, rise: 1, fall: 1 };
-        added.preference_check = it.has_preference.then_some(check);
+        spec.preference_check = it.has_preference.then_some(check);
         let put = Command::PutServer { server: own, spec: Box::new(spec), if_version: None };
-        harness.submit(OperatorRequest::Write(put.extended(added, None)));
+        harness.submit(OperatorRequest::Write(put));
     }
     harness.until("the servers are defined", 10 * SECOND, |harness| {
         harness.leader_state().is_some_and(|state| state.servers().count() == count)

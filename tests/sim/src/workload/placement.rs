@@ -12,7 +12,7 @@ use leaseward_raft::net::wire::{MachineView, RpcRequest, RpcResponse};
 use leaseward_state::doc::Doc;
 use leaseward_state::named_polls::NamedPoll;
 use leaseward_state::poll::Respond;
-use leaseward_state::server::{Mount, ServerExtension, ServerKind, ServerSpec};
+use leaseward_state::server::{Mount, ServerKind, ServerSpec};
 use leaseward_state::standby::{CheckKind, ReportStandby, StandbyCheck, StandbyPoll};
 use leaseward_state::{Command, Revision, SessionId};
 use tokio::sync::watch;
@@ -34,11 +34,11 @@ pub(crate) fn apart_from(server: &str) -> Vec<ServerName> {
 }
 
 pub(crate) fn define(server: ServerName) -> Command {
-    let (mut spec, mut added) = (Box::new(ServerSpec::new(["true"])), ServerExtension::default());
+    let mut spec = Box::new(ServerSpec::new(["true"]));
     let machines: &[&str] = match server.as_str() {
         CHECKED => {
             let command = vec!["/check".into()];
-            added.standby_check =
+            spec.standby_check =
                 Some(StandbyCheck { command, user: None, interval_ms: 100, timeout_ms: 100, rise: 1, fall: 1 });
             spec.priority = 10;
             &["m0", "m1", "m2"]
@@ -49,13 +49,13 @@ pub(crate) fn define(server: ServerName) -> Command {
             &["m1", "m2", "m0"]
         }
         _ => {
-            (added.preemptible, added.unit) = (true, Some("s2.service".into()));
-            *spec = ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::ResourcesOnly);
+            (spec.preemptible, spec.unit) = (true, Some("s2.service".into()));
+            (spec.kind, spec.command) = (ServerKind::ResourcesOnly, Vec::new());
             &["m2", "m1"]
         }
     };
     (spec.candidates, spec.apart_from) = (machines.iter().map(|it| name(it)).collect(), apart_from(server.as_str()));
-    Command::PutServer { server, spec, if_version: None }.extended(added, None)
+    Command::PutServer { server, spec, if_version: None }
 }
 
 /// Reports the standby check for one session. Like the real agent, it reads the order only after its view has changed.

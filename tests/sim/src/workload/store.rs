@@ -6,7 +6,7 @@ use leaseward::{FencingToken, MachineName, ServerName};
 use leaseward_core::internal::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 use leaseward_machine::ExecFailure;
 use leaseward_state::Command;
-use leaseward_state::server::{ServerExtension, ServerSpec};
+use leaseward_state::server::ServerSpec;
 use leaseward_state::service::{Position, ReplicaHook, ServiceAction, ServiceCheck, ServiceExtension};
 use tokio::time::timeout;
 
@@ -20,9 +20,8 @@ use crate::checker::{ADDRESS, STORE};
 pub(crate) fn define_instances(release: u64, candidates: Vec<MachineName>) -> Command {
     let mut spec = Box::new(ServerSpec { candidates, ..ServerSpec::new([format!("store-{release}")]) });
     spec.restart.backoff_ms = vec![100];
-    let mut added = ServerExtension::default();
-    added.per_machine = true;
-    Command::PutServer { server: name(STORE), spec, if_version: None }.extended(added, None)
+    spec.per_machine = true;
+    Command::PutServer { server: name(STORE), spec, if_version: None }
 }
 
 /// Defines the service. Another `release` activates it again, and other `hooks` run `position` and `follow` again.
@@ -43,10 +42,9 @@ pub(crate) fn define_limited_service(release: u64, hooks: u64, max_lag: Option<u
 }
 
 pub(crate) fn define_address(apart_from: Vec<ServerName>) -> Command {
-    let spec = Box::new(ServerSpec { apart_from, priority: 5, ..ServerSpec::new(["true"]) });
-    let mut added = ServerExtension::default();
-    added.with_service = Some(name(SERVICE));
-    Command::PutServer { server: name(ADDRESS), spec, if_version: None }.extended(added, None)
+    let with_service = Some(name(SERVICE));
+    let spec = Box::new(ServerSpec { apart_from, with_service, priority: 5, ..ServerSpec::new(["true"]) });
+    Command::PutServer { server: name(ADDRESS), spec, if_version: None }
 }
 
 /// The store's instance on one machine, for one agent process.

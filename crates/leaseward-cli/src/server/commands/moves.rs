@@ -36,8 +36,8 @@ pub(super) async fn announce(
 /// A prediction runs the planner many times, so it is requested only for changes that affect placement.
 fn affects_placement(old: Option<&ServerFile>, new: &ServerFile) -> bool {
     let rules = |file: &ServerFile| {
-        let (spec, added) = file.to_stored().ok()?;
-        let placement = (spec.priority, spec.weight, spec.migrates, added.preemptible, spec.options().with);
+        let spec = file.to_stored().ok()?;
+        let placement = (spec.priority, spec.weight, spec.migrates, spec.preemptible, spec.with);
         Some((placement, spec.candidates, spec.labels, spec.apart_from))
     };
     old.map_or(new.priority != 0 || !new.anti_affinity.is_empty(), |old| rules(old) != rules(new))

@@ -199,10 +199,10 @@ impl Cluster {
         for _ in &import.servers {
             open.retain(|(name, text)| {
                 let Ok(Spec::Server(file)) = Spec::parse(Kind::Server, text) else { panic!("{text}") };
-                let (spec, added) = file.to_stored().expect("it is valid");
+                let spec = file.to_stored().expect("it is valid");
                 let put =
                     Command::PutServer { server: name.parse().expect("a name"), spec: spec.into(), if_version: None };
-                matches!(cluster.apply(put.extended(added, None)), Reply::Refused(_))
+                matches!(cluster.apply(put), Reply::Refused(_))
             });
         }
         assert!(open.is_empty(), "{open:?}");

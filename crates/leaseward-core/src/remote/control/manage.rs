@@ -407,7 +407,7 @@ async fn follow_views(client: Client, machine: leaseward_state::MachineName, pub
         let current = publish.borrow().revision;
         match client.view(&machine, current).await {
             // A lagging voter must not replace the view with an older one.
-            Ok((view, _)) if view.revision > current => drop(publish.send_replace(view)),
+            Ok(view) if view.revision > current => drop(publish.send_replace(view)),
             Ok(_) => {}
             Err(error) => {
                 debug!(%error, "failed to poll for orders");

@@ -161,7 +161,7 @@ impl ServerController {
         // Record the server before the request. If this process dies, its successor must know what may be running.
         let recorded = self.started_servers.add(&self.server, self.token);
         if let Err(error) =
-            recorded.and_then(|()| self.started_servers.record_environment(&self.server, spec.variables()))
+            recorded.and_then(|()| self.started_servers.record_environment(&self.server, spec.environment.clone()))
         {
             return Some(self.report_end(ServerReport::NotStarted { why: Failure::coded(Code::Io, error) }).await);
         }
@@ -169,7 +169,7 @@ impl ServerController {
         let argv: Vec<&str> =
             std::iter::once(self.server.as_str()).chain(spec.command.iter().map(String::as_str)).collect();
         let timeout = Duration::from_millis(spec.start_timeout_ms);
-        let environment = self.environment(&spec.variables());
+        let environment = self.environment(&spec.environment);
         history.up_since = Some(Instant::now());
         history.spec = Some(spec.clone());
         history.why = None;
@@ -192,7 +192,7 @@ impl ServerController {
     async fn keep(&mut self, spec: &ServerSpec, history: &mut RunHistory) -> Option<bool> {
         // Release 6acb461 recorded no environments.
         if self.started_servers.environment(&self.server).is_none()
-            && let Err(error) = self.started_servers.record_environment(&self.server, spec.variables())
+            && let Err(error) = self.started_servers.record_environment(&self.server, spec.environment.clone())
         {
             warn!(server = %self.server, %error, "failed to record the server's environment");
         }
@@ -276,7 +276,7 @@ impl ServerController {
     /// Returns the environment with which the instance that may be running was started, for a call about it.
     fn instance_environment(&self) -> BTreeMap<String, String> {
         let started_with = self.started_servers.environment(&self.server);
-        self.environment(&started_with.or_else(|| Some(self.wants_to_run()?.variables())).unwrap_or_default())
+        self.environment(&started_with.or_else(|| Some(self.wants_to_run()?.environment)).unwrap_or_default())
     }
 
     async fn status(&self) -> Result<State, ScriptError> {

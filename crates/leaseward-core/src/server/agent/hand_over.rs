@@ -218,9 +218,9 @@ fn prerequisites(specs: &BTreeMap<ServerName, ServerSpec>, server: &ServerName) 
 
     let (mut visited, mut to_visit) = (BTreeSet::new(), vec![server.clone()]);
     while let Some(server) = to_visit.pop() {
-        let options = specs.get(&server).map(ServerSpec::options).unwrap_or_default();
-        let instances: Vec<_> = options.after.iter().chain(&options.with).filter_map(local_instance).collect();
-        let after = options.after.into_iter().chain(instances);
+        let Some(spec) = specs.get(&server) else { continue };
+        let instances: Vec<_> = spec.after.iter().chain(&spec.with).filter_map(local_instance).collect();
+        let after = spec.after.iter().cloned().chain(instances);
         to_visit.extend(after.filter(|other| visited.insert(other.clone())));
     }
     visited

@@ -46,7 +46,6 @@ pub(crate) struct Reconciler {
     session: SessionId,
     records: BTreeMap<ServerName, Record>,
     view: MachineView,
-    units: BTreeMap<String, String>,
     pub(crate) sets: Sets,
     /// What the supervisor was last given in this session.
     paused: Option<BTreeSet<ServerName>>,
@@ -73,7 +72,6 @@ impl Reconciler {
             session,
             records: adopted.iter().map(|server| (server.server.clone(), record(server))).collect(),
             view: MachineView::default(),
-            units: BTreeMap::new(),
             sets: Sets::default(),
             paused: None,
             budget: None,
@@ -115,12 +113,12 @@ impl Reconciler {
     pub(crate) fn handle(&mut self, now: Instant, input: Input) -> Vec<Effect> {
         let (machine, session) = (self.machine.clone(), self.session);
         match input {
-            Input::View(view, units) => {
+            Input::View(view) => {
                 // The view does not show services. Their workers learn of a change from a renewal.
                 if !view.orders.is_empty() && view.sets == self.view.sets {
                     self.effects.push(Effect::RenewNow);
                 }
-                (self.view, self.units) = (view, units);
+                self.view = view;
             }
             Input::Event(event) => self.server(&event.event.server.clone()).on_event(&machine, event),
             Input::EndConfirmed(event) => self.server(&event.event.server.clone()).report_event(&machine, event),
@@ -215,7 +213,7 @@ impl Reconciler {
             self.records.entry((*name).clone()).or_default();
         }
 
-        let pass = Pass { now, facts, view: &self.view, units: &self.units, sets: &self.sets };
+        let pass = Pass { now, facts, view: &self.view, sets: &self.sets };
         for (name, record) in &mut self.records {
             Server { name, record, effects: &mut self.effects }.follow(&pass, orders.get(name).copied());
         }
@@ -243,7 +241,7 @@ impl Reconciler {
         let effects = std::mem::take(&mut self.effects);
         for (index, effect) in effects.iter().enumerate() {
             match effect {
-                Effect::Spawn(Step::Start(order, _)) => {
+                Effect::Spawn(Step::Start(order)) => {
                     let is_granted =
                         |it: &Grants| it.confirms(&order.server, order.token) && it.deadline == order.deadline;
                     debug_assert!(grants.is_some_and(is_granted) || SafetyRule::StartGrant.is_disabled(), "{order:?}");

@@ -23,7 +23,6 @@ use super::grants::{
 use super::kills::Kills;
 use super::reconciler::{Effect, Facts, Input, Reconciler, ServerEvent, Step};
 use super::supervise::Supervise;
-use super::units::OrderedUnits;
 use super::views::follow_views;
 use super::{RETRY_AFTER, held_mounts};
 use crate::client::Client;
@@ -63,7 +62,6 @@ pub struct ServerLoop<'a, S> {
     reconciler: Reconciler,
     status: watch::Receiver<SessionStatus>,
     views: watch::Receiver<MachineView>,
-    units: OrderedUnits,
     next_pass: Instant,
     client_scans: Interval,
     /// The effects that run in the background.
@@ -81,12 +79,12 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
     #[must_use]
     pub fn new(context: LoopContext<'a, S>, adopted: &[Adopted]) -> Self {
         let LoopContext { machine, client, keepalive, supervisor, .. } = context;
-        let ((publish, views), units) = (watch::channel(MachineView::default()), OrderedUnits::default());
-        let extend = {
-            let (supervisor, units) = (supervisor.clone(), units.clone());
-            move |revision, extensions| {
-                supervisor.set_extensions(&extensions);
-                units.set(revision, &extensions);
+        let (publish, views) = watch::channel(MachineView::default());
+        let configure = {
+            let supervisor = supervisor.clone();
+            move |view: &MachineView| {
+                let specs = view.orders.iter().filter_map(|order| order.action.spec());
+                supervisor.set_address_settings(&specs.collect::<Vec<_>>());
             }
         };
 
@@ -99,7 +97,7 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
             keepalive.ttl(),
             keepalive.session_status(),
             publish,
-            extend,
+            configure,
         ));
         helpers.spawn(held_mounts::follow(reporter, supervisor.clone(), views.clone()));
         helpers.spawn(extend_deadlines(supervisor.clone(), keepalive.session_status()));
@@ -111,7 +109,6 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
             reconciler: Reconciler::new(machine.clone(), keepalive.session(), adopted, now),
             status: keepalive.session_status(),
             views,
-            units,
             next_pass: now,
             client_scans,
             steps: TaskSet::new(),
@@ -153,11 +150,7 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
     pub async fn wait(&mut self) -> Wakeup {
         Wakeup(tokio::select! {
             _ = self.status.changed() => None,
-            Ok(()) = self.views.changed() => {
-                let view = self.views.borrow_and_update().clone();
-                // If the units belong to another revision, a newer view is about to arrive.
-                self.units.of(&view).map(|units| Input::View(view, units))
-            }
+            Ok(()) = self.views.changed() => Some(Input::View(self.views.borrow_and_update().clone())),
             Some(event) = self.context.events.recv() => Some(Input::Event(self.describe(event))),
             // The next scan repeats a list of clients, so it leaves room for reports that are sent only once.
             Some(step) = self.steps.join_next() => step.ok().flatten().filter(|input| {
@@ -250,8 +243,8 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
     fn spawn(&mut self, step: Step) {
         let supervisor = self.context.supervisor.clone();
         match step {
-            Step::Start(order, unit) => self.steps.spawn(async move {
-                let (server, token) = (order.server.clone(), order.token);
+            Step::Start(order) => self.steps.spawn(async move {
+                let (server, token, unit) = (order.server.clone(), order.token, order.spec.unit.clone());
                 supervisor.end_preparation(&server).await;
                 let outcome = supervisor.start(*order, unit).await;
                 Some(started(&supervisor, server, token, outcome).await)

@@ -9,7 +9,6 @@ use leaseward_machine::internal::{
 };
 use leaseward_machine::supervisor::ServerReport;
 use leaseward_machine::{BootInstant, Error, StartOrder, StopMode, Supervisor};
-use leaseward_state::extended::Extensions;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::{Failure, FencingToken, ServerName};
 use tokio::sync::watch;
@@ -90,7 +89,7 @@ pub trait Supervise: Clone + Send + Sync + 'static {
         Vec::new()
     }
 
-    fn set_extensions(&self, _extensions: &Extensions) {}
+    fn set_address_settings(&self, _specs: &[&ServerSpec]) {}
 
     fn is_miss_tolerated(&self, _server: &ServerName) -> bool {
         false
@@ -192,8 +191,8 @@ impl Supervise for Supervisor {
         leaseward_machine::address::connections(ip).unwrap_or_default()
     }
 
-    fn set_extensions(&self, extensions: &Extensions) {
-        self.set_extensions(extensions);
+    fn set_address_settings(&self, specs: &[&ServerSpec]) {
+        self.set_address_settings(specs);
     }
 
     fn is_miss_tolerated(&self, server: &ServerName) -> bool {

@@ -6,19 +6,16 @@
 //! - A search for mounts begins after its orders were read, so its report answers the check in them.
 //! - Findings are reported only while they differ from those that the cluster has recorded.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_machine::Supervisor;
 use leaseward_machine::internal::{MountScanner, UnitGuards, inherit_timeouts, unit_guards};
 use leaseward_os::spawn_blocking;
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::extended::Extensions;
-use leaseward_state::extension::Extension;
+use leaseward_state::Command;
 use leaseward_state::unit::{
     MountStatuses, ReportMounts, ReportUnits, UnitOrders, UnitStatus, UnitStatuses, UnitsPoll,
 };
-use leaseward_state::{Command, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
@@ -33,26 +30,6 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// The pause while the server waits for an operator to stop a stray, before a report or a removal is repeated, and
 /// between two searches for mounts.
 const RECHECK_EVERY: Duration = Duration::from_secs(1);
-
-/// The units of the servers in one view, which is published right after them.
-#[derive(Clone, Default)]
-pub(super) struct OrderedUnits(watch::Sender<(Revision, BTreeMap<String, String>)>);
-
-impl OrderedUnits {
-    pub(super) fn set(&self, view: Revision, extensions: &Extensions) {
-        let units = extensions.iter().filter_map(|(server, extension)| match extension {
-            Extension::Server(extension) => Some((server.clone(), extension.unit.clone()?)),
-            _ => None,
-        });
-        self.0.send_replace((view, units.collect()));
-    }
-
-    /// Returns the units by the names of their servers, or `None` if the view is outdated.
-    pub(super) fn of(&self, view: &MachineView) -> Option<BTreeMap<String, String>> {
-        let (revision, units) = &*self.0.borrow();
-        (*revision == view.revision).then(|| units.clone())
-    }
-}
 
 /// Runs until cancelled.
 pub(super) async fn follow(

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use leaseward_raft::net::wire::MachineView;
 use leaseward_raft::runtime::random;
-use leaseward_state::extended::Extensions;
 use leaseward_state::{MachineName, Revision};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -23,14 +22,14 @@ const SILENT_MIN: Duration = Duration::from_millis(100);
 /// A failed poll is repeated within a tenth of the TTL, and within this time.
 const RECONNECT_SPREAD_MAX: Duration = Duration::from_secs(1);
 
-/// Long-polls the machine's view, and publishes each newer one after it has passed its extensions to `extend`.
+/// Long-polls the machine's view, and publishes each newer one after it has passed it to `configure`.
 pub(crate) async fn follow_views(
     client: Client,
     machine: MachineName,
     ttl: Duration,
     mut status: watch::Receiver<SessionStatus>,
     publish: watch::Sender<MachineView>,
-    extend: impl Fn(Revision, Extensions),
+    configure: impl Fn(&MachineView),
 ) {
     let (mut was_shared, mut misses) = (true, 0);
     loop {
@@ -57,9 +56,9 @@ pub(crate) async fn follow_views(
 
         match response {
             // Ignores the older view of a lagging voter.
-            Ok((view, extensions)) if view.revision > seen_revision => {
+            Ok(view) if view.revision > seen_revision => {
                 misses = 0;
-                extend(view.revision, extensions);
+                configure(&view);
                 publish.send_replace(view);
             }
             Ok(_) => {}

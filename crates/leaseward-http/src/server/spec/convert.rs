@@ -1,12 +1,12 @@
 //! Validates server specs and converts between the written and the stored form.
 //!
-//! Invariants: a spec is shown with its defaults written out, except for optional additions such as the keys of its
-//! extension. An error names the key and the fix.
+//! Invariants: a spec is shown with its defaults written out, except for optional additions such as `unit`.
+//! An error names the key and the fix.
 
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{
     CheckContext, Failback, FenceLevel, HealthCheck, HookStep, InheritedTimeouts, ManagerKind, Probe, RestartPolicy,
-    ServerExtension, ServerKind, ServerSpec,
+    ServerKind, ServerSpec,
 };
 use leaseward_state::unit::check_unit;
 use leaseward_state::{MachineName, ServerName, standby};
@@ -50,65 +50,26 @@ impl ServerFile {
         toml::to_string_pretty(self).map_err(|error| invalid(error.to_string()))
     }
 
-    /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
+    /// Returns the spec to store.
     ///
     /// # Errors
     /// As [`Self::to_spec`], and for a spec with a `todo`.
-    pub fn to_stored(&self) -> Result<(ServerSpec, ServerExtension), Box<Problem>> {
+    pub fn to_stored(&self) -> Result<ServerSpec, Box<Problem>> {
         if let Some(todo) = self.todo.first() {
             return Err(invalid(format!(
                 "`todo` marks this spec as unsafe: do each item, then delete the key. {todo}"
             )));
         }
-
-        let spec = self.to_spec()?;
-        let mut extension = ServerExtension::default();
-        extension.preemptible = self.preemptible;
-        extension.per_machine = self.per_machine;
-        extension.unit.clone_from(&self.unit);
-        extension.inherited_timeouts = inherited_timeouts(self);
-        for vip in &self.vips {
-            let (ip, prefix) = vip.parse_ip()?;
-            extension.unprobed.extend((vip.probe == Some(false)).then_some(ip));
-            extension.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
-        }
-        let to_check = |file: &Option<StandbyCheckFile>, kind| file.as_ref().map(|it| it.to_check(kind)).transpose();
-        extension.standby_check = to_check(&self.standby_check, standby::CheckKind::Standby)?;
-        extension.preference_check = to_check(&self.preference_check, standby::CheckKind::Preference)?;
-        extension.with_service = self.with_service().map_err(invalid)?;
-        Ok((spec, extension))
+        self.to_spec()
     }
 
-    /// Returns the written form of a stored spec and its extension. Extension keys at their default are omitted.
-    #[must_use]
-    pub fn from_stored(name: &str, spec: &ServerSpec, extension: Option<&ServerExtension>) -> Self {
-        let mut file = Self::from_spec(name, spec);
-        let Some(extension) = extension else { return file };
-        file.preemptible = extension.preemptible;
-        file.per_machine = extension.per_machine;
-        file.unit.clone_from(&extension.unit);
-        file.start_timeout.take_if(|_| extension.inherited_timeouts.start);
-        file.stop_grace.take_if(|_| extension.inherited_timeouts.stop);
-        file.with = extension.with_service.as_ref().map(|service| format!("service/{service}")).or(file.with);
-        for vip in &mut file.vips {
-            let Ok((ip, _)) = vip.parse_ip() else { continue };
-            vip.probe = extension.unprobed.contains(&ip).then_some(false);
-            if let Some(prefix) = extension.prefixes.get(&ip) {
-                vip.ip = format!("{ip}/{prefix}");
-            }
-        }
-        file.standby_check = extension.standby_check.as_ref().map(StandbyCheckFile::from_check);
-        file.preference_check = extension.preference_check.as_ref().map(StandbyCheckFile::from_check);
-        file
-    }
-
-    /// Returns the stored spec without its extension, with every default filled in.
+    /// Returns the spec, with every default filled in. Convert a new key here and in `from_spec`.
     ///
     /// # Errors
     /// A [`Problem`] that names the key: LW0101, or LW0107 for what is not supported yet.
     pub fn to_spec(&self) -> Result<ServerSpec, Box<Problem>> {
-        let options = self.options();
-        if options.kind.has_command() && self.command.first().is_none_or(String::is_empty) {
+        let kind = self.server_kind();
+        if kind.has_command() && self.command.first().is_none_or(String::is_empty) {
             return Err(invalid(
                 "`command` needs a program, such as [\"/usr/bin/pay\", \"--port\", \"80\"]; only a spec with `unit`, \
                  `ocf`, `vips` or `mounts` can omit it",
@@ -134,7 +95,8 @@ impl ServerFile {
             leaseward_state::SetName::new(set.as_str()).map_err(|error| invalid(format!("`config`: {error}")))?;
         }
 
-        let spec = ServerSpec {
+        let to_check = |file: &Option<StandbyCheckFile>, kind| file.as_ref().map(|it| it.to_check(kind)).transpose();
+        let mut spec = ServerSpec {
             command: self.command.clone(),
             stop_command: self.stop.clone(),
             environment: self.env.clone(),
@@ -155,7 +117,7 @@ impl ServerFile {
                 .restart
                 .clone()
                 .unwrap_or_default()
-                .to_policy(options.kind == ServerKind::ResourcesOnly && self.unit.is_none())?,
+                .to_policy(kind == ServerKind::ResourcesOnly && self.unit.is_none())?,
             priority: self.priority,
             addresses: self.vips.iter().map(VipFile::to_address).collect::<Result<_, _>>()?,
             mounts: self.mounts.iter().map(MountFile::to_mount).collect::<Result<_, _>>()?,
@@ -171,21 +133,53 @@ impl ServerFile {
                 ManagerFile::Ssh => ManagerKind::Ssh,
             },
             needs_sets: self.config.clone(),
+            kind,
+            stop_signal: self.stop_signal.clone(),
+            env_file: self.env_file.clone(),
+            reload: self.reload_method(),
+            // The names were validated when the spec was read.
+            after: self.after.iter().flat_map(ServerName::new).collect(),
+            with: self.with.as_ref().and_then(|name| ServerName::new(name).ok()),
+            with_service: self.with_service().map_err(invalid)?,
+            per_machine: self.per_machine,
+            preemptible: self.preemptible,
+            standby_check: to_check(&self.standby_check, CheckKind::Standby)?,
+            preference_check: to_check(&self.preference_check, CheckKind::Preference)?,
+            unit: self.unit.clone(),
+            inherited_timeouts: inherited_timeouts(self),
+            ..ServerSpec::new([""; 0])
         };
+        for vip in &self.vips {
+            let (ip, prefix) = vip.parse_ip()?;
+            spec.unprobed.extend((vip.probe == Some(false)).then_some(ip));
+            spec.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
+        }
 
-        let spec = spec.with_options(|stored| *stored = options);
         check_grace(&spec)?;
         self.unit.iter().try_for_each(|unit| check_unit(unit, &spec)).map_err(invalid)?;
         Ok(spec)
     }
 
-    /// Returns the written form of a spec that has no extension. Every default is written out.
-    pub(crate) fn from_spec(name: &str, spec: &ServerSpec) -> Self {
+    /// Returns the written form of a spec.
+    #[must_use]
+    pub fn from_spec(name: &str, spec: &ServerSpec) -> Self {
+        let vip = |address| {
+            let mut vip = VipFile::from_address(address);
+            if let Ok((ip, _)) = vip.parse_ip() {
+                vip.probe = spec.unprobed.contains(&ip).then_some(false);
+                if let Some(prefix) = spec.prefixes.get(&ip) {
+                    vip.ip = format!("{ip}/{prefix}");
+                }
+            }
+            vip
+        };
+        let with_service = spec.with_service.as_ref().map(|service| format!("service/{service}"));
+
         Self {
             name: Some(name.to_owned()),
             command: spec.command.clone(),
             stop: spec.stop_command.clone(),
-            env: spec.variables(),
+            env: spec.environment.clone(),
             cwd: spec.directory.clone(),
             user: spec.user.clone(),
             candidates: spec.candidates.iter().map(ToString::to_string).collect(),
@@ -200,18 +194,27 @@ impl ServerFile {
             requires_fence: Some(spec.requires_fence.into()),
             grace: spec.grace_ms.map(Duration::from_millis),
             check: spec.check.as_ref().map(CheckFile::from_check),
-            start_timeout: Some(Duration::from_millis(spec.start_timeout_ms)),
-            stop_grace: Some(Duration::from_millis(spec.stop_grace_ms)),
+            start_timeout: (!spec.inherited_timeouts.start).then_some(Duration::from_millis(spec.start_timeout_ms)),
+            stop_grace: (!spec.inherited_timeouts.stop).then_some(Duration::from_millis(spec.stop_grace_ms)),
             restart: Some(RestartFile::from_policy(&spec.restart)),
             priority: spec.priority,
             config: spec.needs_sets.clone(),
-            vips: spec.addresses.iter().map(VipFile::from_address).collect(),
+            vips: spec.addresses.iter().map(vip).collect(),
             mounts: spec.mounts.iter().map(MountFile::from_mount).collect(),
             hooks: resources::from_hooks(&spec.hooks),
             limits: LimitsFile::from_limits(spec.limits),
             state_file: spec.state_file.clone(),
             manager: (spec.manager == ManagerKind::Ssh).then_some(ManagerFile::Ssh),
-            ..Self::from_options(spec.options())
+            stop_signal: spec.stop_signal.clone(),
+            env_file: spec.env_file.clone(),
+            after: spec.after.iter().map(ToString::to_string).collect(),
+            with: with_service.or_else(|| spec.with.as_ref().map(ToString::to_string)),
+            per_machine: spec.per_machine,
+            preemptible: spec.preemptible,
+            standby_check: spec.standby_check.as_ref().map(StandbyCheckFile::from_check),
+            preference_check: spec.preference_check.as_ref().map(StandbyCheckFile::from_check),
+            unit: spec.unit.clone(),
+            ..Self::from_process(spec.kind.clone(), spec.reload.clone())
         }
     }
 }

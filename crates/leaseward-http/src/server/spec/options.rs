@@ -1,8 +1,9 @@
-//! Converts the keys of a server spec that are stored as [`ServerOptions`], and rejects contradictory ones.
+//! Converts the keys that say how a server is started and reloaded, and rejects contradictory keys.
 
 use std::collections::BTreeMap;
 
-use leaseward_state::server::{OcfResource, Reload, ServerKind, ServerOptions};
+use leaseward_state::format::is_reserved_variable;
+use leaseward_state::server::{OcfResource, Reload, ServerKind};
 use leaseward_state::{ServerName, ServiceName};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::ToSchema;
@@ -102,7 +103,7 @@ fn conflict(file: &ServerFile) -> Option<&'static str> {
     let has_signal = file.stop_signal.is_some() || file.reload_signal.is_some() && file.unit.is_none();
     let is_relative = |path: &str| !path.starts_with('/');
     let rules = [
-        (file.env.contains_key(ServerOptions::KEY), "a name in `env` must not contain `=`"),
+        (file.env.keys().any(|name| is_reserved_variable(name)), "a name in `env` must not contain `=`"),
         (file.unit.is_some() && (has_command || is_ocf), "`unit` replaces `command` and `ocf`: keep only one of them"),
         (is_ocf && has_command, "`ocf` replaces `command`: remove one of them"),
         (is_ocf && file.check.is_some(), "with `ocf`, the agent's monitor action is the health check: remove `check`"),
@@ -147,39 +148,30 @@ impl ServerFile {
         name.map(ServiceName::new).transpose().map_err(|error| format!("`with`: {error}"))
     }
 
-    pub(crate) fn options(&self) -> ServerOptions {
+    pub(super) fn server_kind(&self) -> ServerKind {
         let has_resources = !(self.vips.is_empty() && self.mounts.is_empty());
-        let mut options = ServerOptions::default();
-        options.kind = match (&self.ocf, self.kind) {
+        match (&self.ocf, self.kind) {
             (Some(ocf), _) => ServerKind::Ocf(ocf.to_resource()),
             (None, Some(ProcessType::Forking)) => ServerKind::Forking { pid_file: self.pid_file.clone() },
             (None, _) if self.command.is_empty() && (has_resources || self.unit.is_some()) => ServerKind::ResourcesOnly,
             (None, _) => ServerKind::Simple,
-        };
-        (options.stop_signal, options.env_file) = (self.stop_signal.clone(), self.env_file.clone());
-        let command = (!self.reload.is_empty()).then(|| Reload::Command(self.reload.clone()));
-        options.reload = command.or(self.reload_signal.clone().map(Reload::Signal));
-        // The names were validated when the spec was read.
-        options.after = self.after.iter().flat_map(ServerName::new).collect();
-        options.with = self.with.as_ref().and_then(|name| ServerName::new(name).ok());
-        options
+        }
     }
 
-    /// Returns a spec in which only the keys for these options are set.
-    pub(crate) fn from_options(options: ServerOptions) -> Self {
-        let mut file = Self {
-            stop_signal: options.stop_signal,
-            env_file: options.env_file,
-            after: options.after.iter().map(ToString::to_string).collect(),
-            with: options.with.map(|server| server.to_string()),
-            ..Self::default()
-        };
-        match options.kind {
+    pub(super) fn reload_method(&self) -> Option<Reload> {
+        let command = (!self.reload.is_empty()).then(|| Reload::Command(self.reload.clone()));
+        command.or(self.reload_signal.clone().map(Reload::Signal))
+    }
+
+    /// Returns a spec in which only the keys for the kind and the reload are set.
+    pub(super) fn from_process(kind: ServerKind, reload: Option<Reload>) -> Self {
+        let mut file = Self::default();
+        match kind {
             ServerKind::Forking { pid_file } => (file.kind, file.pid_file) = (Some(ProcessType::Forking), pid_file),
             ServerKind::Ocf(resource) => file.ocf = Some(resource.into()),
             ServerKind::Simple | ServerKind::ResourcesOnly => {}
         }
-        match options.reload {
+        match reload {
             Some(Reload::Command(command)) => file.reload = command,
             Some(Reload::Signal(signal)) => file.reload_signal = Some(signal),
             None => {}

@@ -67,19 +67,19 @@ mod tests {
     fn standby_check_round_trips() {
         let file = ServerFile::from_toml(&spec("command = ['/bin/true']\nuser = 'web'\nrise = 7")).unwrap();
         let stored = file.to_stored().unwrap();
-        assert_eq!(stored.1.standby_check.as_ref().map(|check| (check.rise, check.fall)), Some((7, 3)));
-        let shown = ServerFile::from_stored("web", &stored.0, Some(&stored.1)).to_toml().unwrap();
+        assert_eq!(stored.standby_check.as_ref().map(|check| (check.rise, check.fall)), Some((7, 3)));
+        let shown = ServerFile::from_spec("web", &stored).to_toml().unwrap();
         assert_eq!(ServerFile::from_toml(&shown).unwrap().to_stored().unwrap(), stored);
     }
 
     #[test]
     fn preference_check_is_stored_beside_the_standby_check_and_names_its_own_keys() {
         let both = |keys: &str| ServerFile::from_toml(&spec(&format!("command = ['/a']\n[preference_check]\n{keys}")));
-        let (stored, extension) = both("command = ['/b']").unwrap().to_stored().unwrap();
-        let commands = [&extension.standby_check, &extension.preference_check].map(|it| &it.as_ref().unwrap().command);
+        let stored = both("command = ['/b']").unwrap().to_stored().unwrap();
+        let commands = [&stored.standby_check, &stored.preference_check].map(|it| &it.as_ref().unwrap().command);
         assert_eq!(commands, [&["/a"], &["/b"]]);
-        let shown = ServerFile::from_stored("web", &stored, Some(&extension)).to_toml().unwrap();
-        assert_eq!(ServerFile::from_toml(&shown).unwrap().to_stored().unwrap().1, extension);
+        let shown = ServerFile::from_spec("web", &stored).to_toml().unwrap();
+        assert_eq!(ServerFile::from_toml(&shown).unwrap().to_stored().unwrap(), stored);
         assert!(both("command = ['b']").unwrap_err().detail.contains("`preference_check.command`"));
     }
 

@@ -13,9 +13,9 @@ fn assert_refused(text: &str, expected: Expect) {
 #[test]
 fn a_unit_replaces_the_command_and_refuses_the_keys_that_it_owns() {
     let read = |more: &str| ServerFile::from_toml(&format!("unit = 'nginx.service'\n{more}"));
-    let (spec, added) = read("reload_signal = 'HUP'\nenv.A = '1'").unwrap().to_stored().unwrap();
+    let spec = read("reload_signal = 'HUP'\nenv.A = '1'").unwrap().to_stored().unwrap();
     assert_eq!(spec.restart, leaseward_state::server::RestartPolicy::default(), "unlike a bare address, it restarts");
-    assert_eq!(ServerFile::from_stored("web", &spec, Some(&added)).unit.as_deref(), Some("nginx.service"));
+    assert_eq!(ServerFile::from_spec("web", &spec).unit.as_deref(), Some("nginx.service"));
     for (more, expected) in [
         ("command = ['nginx']", "keep only one"),
         ("ocf.agent = 'heartbeat:nginx'", "keep only one"),
@@ -191,7 +191,6 @@ fn options_are_shown_as_they_were_written() {
          check = { type = 'command', command = ['a'], context = 'host', interval = '1s', timeout = '1s', misses = 1 }",
     ] {
         let spec = ServerFile::from_toml(text).unwrap().to_spec().unwrap();
-        assert!(spec.has_options(), "{text}");
         let shown = ServerFile::from_spec("web", &spec).to_toml().unwrap();
         assert_eq!(ServerFile::from_toml(&shown).unwrap().to_spec().unwrap(), spec);
         let shown: toml::Table = toml::from_str(&shown).unwrap();
@@ -203,9 +202,9 @@ fn options_are_shown_as_they_were_written() {
 
 #[test]
 fn with_may_name_a_service() {
-    let (spec, added) = ServerFile::from_toml("command = ['a']\nwith = 'service/db'").unwrap().to_stored().unwrap();
-    assert_eq!((spec.options().with, &added.with_service), (None, &"db".parse().ok()));
-    assert_eq!(ServerFile::from_stored("web", &spec, Some(&added)).with.as_deref(), Some("service/db"));
+    let spec = ServerFile::from_toml("command = ['a']\nwith = 'service/db'").unwrap().to_stored().unwrap();
+    assert_eq!((&spec.with, &spec.with_service), (&None, &"db".parse().ok()));
+    assert_eq!(ServerFile::from_spec("web", &spec).with.as_deref(), Some("service/db"));
 }
 
 #[test]

@@ -196,7 +196,7 @@ impl TestUnit {
             work: Work::Server {
                 run_dir: self.dir.clone(),
                 log: self.dir.join("log"),
-                spec: ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::ResourcesOnly).into(),
+                spec: ServerSpec { kind: ServerKind::ResourcesOnly, ..ServerSpec::new([""; 0]) }.into(),
                 cgroup: None,
                 files_open: None,
                 stop_lead_ms: 0,

@@ -40,7 +40,7 @@ impl Site {
     /// Returns where a new run takes place. That is the fence for anything but an OCF resource.
     pub(in crate::shim) fn of(order: &Order) -> Self {
         let Work::Server { spec, .. } = &order.work else { return Self::Fence };
-        let ServerKind::Ocf(resource) = spec.options().kind else { return Self::Fence };
+        let ServerKind::Ocf(resource) = &spec.kind else { return Self::Fence };
         Self::of_agent(&resource.agent)
     }
 

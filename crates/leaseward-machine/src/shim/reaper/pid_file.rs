@@ -25,8 +25,8 @@ fn first_number(path: &str) -> Option<i32> {
 
 /// Returns the processes that get the server's signals now. After a reload, the old main process may still be draining.
 pub(in crate::shim) fn current_main(reaper: &Reaper<'_>) -> Vec<Pid> {
-    if let Some(ServerKind::Forking { pid_file: Some(path) }) = reaper.server.spec().map(|spec| spec.options().kind)
-        && let Some(main) = read_pid_file(reaper, &path)
+    if let Some(ServerKind::Forking { pid_file: Some(path) }) = reaper.server.spec().map(|spec| &spec.kind)
+        && let Some(main) = read_pid_file(reaper, path)
     {
         return vec![main];
     }

@@ -154,7 +154,7 @@ impl Supervisor {
         let RunningServer { context, spec, unit, reloading, .. } = self.act(server, token, Action::Inspect).await?;
         let _reloading = reloading.lock().await;
         let reload = async {
-            let command = match method.or(spec.options().reload) {
+            let command = match method.or_else(|| spec.reload.clone()) {
                 Some(Reload::Signal(signal)) => return call(&context, Call::Signal(signal), timeout).await,
                 Some(Reload::Command(argv)) => Exec::new(argv, timeout),
                 None => unit

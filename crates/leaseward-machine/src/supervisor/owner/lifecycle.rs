@@ -211,7 +211,7 @@ impl Owner {
         }
 
         let before = std::mem::replace(&mut entry.spec, spec);
-        if before.check != entry.spec.check || before.options().kind != entry.spec.options().kind {
+        if before.check != entry.spec.check || before.kind != entry.spec.kind {
             self.start_checks(server);
         }
     }

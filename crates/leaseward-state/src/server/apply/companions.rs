@@ -12,24 +12,23 @@ use crate::event::Event;
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::network::Severity;
 use crate::refusal::Refusal;
-use crate::server::spec::ServerExtension;
 use crate::server::{Cause, Destination, Server, ServerSpec, Wanted};
 use crate::state::State;
 
 /// The stored specs, with one server or one service's candidates replaced.
 struct Specs<'a> {
     state: &'a State,
-    server: Option<(&'a ServerName, &'a ServerSpec, &'a ServerExtension)>,
+    server: Option<(&'a ServerName, &'a ServerSpec)>,
     service: Option<(&'a ServiceName, &'a [ServerName])>,
 }
 
 impl<'a> Specs<'a> {
     fn server(&self, name: &ServerName) -> Option<(&'a ServerSpec, Option<&'a ServiceName>)> {
-        let (spec, added) = match self.server {
-            Some((changed, spec, added)) if changed == name => (spec, Some(added)),
-            _ => (&self.state.server(name)?.spec, self.state.server_extension(name)),
+        let spec = match self.server {
+            Some((changed, spec)) if changed == name => spec,
+            _ => &self.state.server(name)?.spec,
         };
-        Some((spec, added.and_then(|added| added.with_service.as_ref())))
+        Some((spec, spec.with_service.as_ref()))
     }
 
     fn candidates(&self, name: &ServiceName) -> &'a [ServerName] {
@@ -44,8 +43,7 @@ impl<'a> Specs<'a> {
         let (mut needed, mut seen, mut pending) = (BTreeSet::new(), BTreeSet::new(), vec![name.clone()]);
         while let Some(name) = pending.pop() {
             let Some((spec, service)) = self.server(&name).filter(|_| seen.insert(name)) else { continue };
-            let options = spec.options();
-            pending.extend(options.after.into_iter().chain(options.with));
+            pending.extend(spec.after.iter().chain(&spec.with).cloned());
             pending.extend(service.into_iter().flat_map(|service| self.candidates(service)).cloned());
             needed.extend(service);
         }
@@ -69,27 +67,26 @@ pub(super) fn check_companion(
     state: &State,
     name: &ServerName,
     spec: &ServerSpec,
-    added: &ServerExtension,
     group: &[&ServerName],
 ) -> Result<(), Refusal> {
     let invalid = |reason| Err(Refusal::Invalid(reason));
-    match &added.with_service {
+    match &spec.with_service {
         // Without any companion in the cluster, no server can wait for a service or move with one.
         None if state.accompanied_services().next().is_none() => return Ok(()),
         Some(service) if state.service(service).is_none_or(|found| found.removing) => {
             return invalid(format!("`with` names service/{service}, which does not exist: apply it first"));
         }
-        Some(_) if spec.options().with.is_some() => {
+        Some(_) if spec.with.is_some() => {
             return invalid("`with` names both a server and a service: remove one".into());
         }
-        Some(service) if added.per_machine => {
+        Some(service) if spec.per_machine => {
             return invalid(format!("`per_machine` instances cannot move with service/{service}: remove `with`"));
         }
         _ => {}
     }
 
     // A new cycle passes through this server, so only the services that it needs can be part of one.
-    let specs = Specs { state, server: Some((name, spec, added)), service: None };
+    let specs = Specs { state, server: Some((name, spec)), service: None };
     specs.needed_by(name).into_iter().try_for_each(|service| specs.check_acyclic(service))?;
 
     // If the group's root is a companion, every member moves with the service.

@@ -8,10 +8,10 @@ use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::extension::resolve_extension;
 use crate::feature::PROOFS;
+use crate::format::server_extension::ServerExtension;
 use crate::limits::SERVERS_MAX;
 use crate::name::ServerName;
 use crate::refusal::{Refusal, check_version};
-use crate::server::spec::ServerExtension;
 use crate::server::{Placement, Server, ServerSpec};
 use crate::state::State;
 
@@ -23,23 +23,25 @@ pub(crate) fn put_server(
     if_version: Option<u64>,
     events: &mut Vec<Event>,
 ) -> Outcome {
+    // The leader applies the spec as its caller built it, and must store what its followers decode.
+    let spec = spec.with_extension(extension.cloned().unwrap_or_default());
     let existing = state.server(name);
     let spec = &match state.feature_level() >= PROOFS {
         true => spec.with_listed_codes(existing.map(|server| &server.spec)),
-        false => spec.clone(),
+        false => spec,
     };
     check_spec(spec)?;
     check_version("server", name.as_str(), existing.map(|existing| existing.version), if_version)?;
-    let (extension, is_same) = resolve_extension("server", name.as_str(), state.server_extension(name), extension)?;
-    instances::check_definition(state, name, spec, &extension)?;
-    crate::unit::check::check_definition(state, name, spec, extension.unit.as_deref())?;
-    check_preemptible(&extension)?;
-    check_standby(spec, &extension)?;
-    check_addresses(state, name, spec, &extension)?;
+    resolve_extension("server", name.as_str(), state.servers.extensions.get(name).map(AsRef::as_ref), extension)?;
+    instances::check_definition(state, name, spec)?;
+    crate::unit::check::check_definition(state, name, spec)?;
+    check_preemptible(spec)?;
+    check_standby(spec)?;
+    check_addresses(state, name, spec)?;
 
     // An unchanged spec keeps its version, and wakes no agent.
     let version = existing.map_or(1, |server| server.version + 1);
-    if is_same && existing.is_some_and(|server| server.spec == *spec) {
+    if existing.is_some_and(|server| server.spec == *spec) {
         return Ok(Reply::Version(version - 1));
     }
 
@@ -48,7 +50,7 @@ pub(crate) fn put_server(
         return Err(Refusal::TooMany { what: "servers".into(), max: SERVERS_MAX as u64 });
     }
     let relations = relations_with(state, name, spec)?;
-    check_companion(state, name, spec, &extension, &relations.group(name))?;
+    check_companion(state, name, spec, &relations.group(name))?;
 
     let mut server = match existing {
         Some(server) => Server { spec: spec.clone(), version, modified: state.revision(), ..Server::clone(server) },
@@ -70,12 +72,12 @@ pub(crate) fn put_server(
     // A stop may be waiting because of the old relations, or have to wait because of the new ones.
     wake_prerequisites(state, name);
     state.servers.relations = relations;
-    state.servers.relations.set_service(name, extension.with_service.as_ref());
+    state.servers.relations.set_service(name, spec.with_service.as_ref());
     wake_prerequisites(state, name);
 
     // The review compares the new spec with the stored one, so it comes first.
     rearrange::review_exemption(state, name, spec);
-    state.servers.extensions.set(name, extension);
+    state.servers.lower_extension(name, Some(spec));
     write_record(state, name, Some(server));
     if let Some(machine) = machine {
         state.machines.orders_changed(&machine, state.revision());

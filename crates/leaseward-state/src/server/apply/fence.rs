@@ -196,7 +196,7 @@ pub(crate) fn prove_dead_on(
 ) {
     let expired: Vec<_> = state
         .servers()
-        .filter(|(_, server)| covers_ocf || !matches!(server.spec.options().kind, ServerKind::Ocf(_)))
+        .filter(|(_, server)| covers_ocf || !matches!(server.spec.kind, ServerKind::Ocf(_)))
         .filter_map(|(name, server)| match &server.placement {
             Placement::Expired(expired) if expired.machine == *machine && expired.fence.is_none() => {
                 Some((name.clone(), expired.clone()))

@@ -8,22 +8,22 @@ use crate::limits::GROUP_MEMBERS_MAX;
 use crate::name::ServerName;
 use crate::refusal::Refusal;
 use crate::server::relations::Relations;
-use crate::server::{Cause, Destination, Placement, Server, ServerOptions, ServerSpec, Wanted};
+use crate::server::{Cause, Destination, Placement, Server, ServerSpec, Wanted};
 use crate::state::State;
 
-/// Returns a spec's relations as they are indexed. A per-machine server cannot move with a group, so `with` makes its
-/// local instance a prerequisite, as `after` does.
-pub(super) fn indexed_options(state: &State, spec: &ServerSpec) -> ServerOptions {
-    let mut options = spec.options();
-    options.after.extend(options.with.take_if(|other| state.is_per_machine(other)));
-    options
+/// Indexes a spec's relations. A per-machine server cannot move with a group, so `with` makes its local instance a
+/// prerequisite, as `after` does.
+pub(super) fn index_relations(state: &State, relations: &mut Relations, name: &ServerName, spec: &ServerSpec) {
+    let (mut after, mut with) = (spec.after.clone(), spec.with.clone());
+    after.extend(with.take_if(|other| state.is_per_machine(other)));
+    relations.set(name, &after, with);
 }
 
 /// Returns the relations as they would be with this spec, if they are valid.
 pub(super) fn relations_with(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<Relations, Refusal> {
     let invalid = |reason| Err(Refusal::Invalid(reason));
     let mut relations = state.servers.relations.clone();
-    relations.set(name, &indexed_options(state, spec));
+    index_relations(state, &mut relations, name, spec);
 
     // The stored relations have no cycle, so a new one must pass through this server.
     for (key, edges) in [("after", &relations.after.names), ("with", &relations.with.names)] {

@@ -21,8 +21,7 @@ use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name, is_below};
 use crate::server::retry::query::failure_of;
-use crate::server::spec::ServerExtension;
-use crate::server::{Failback, Placement, Server, ServerOptions, ServerSpec, Wanted};
+use crate::server::{Failback, Placement, Server, ServerSpec, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
 
@@ -32,33 +31,22 @@ impl DocRow for Instance {
 }
 
 /// Checks the rules of `per_machine` for the spec of any server.
-pub(super) fn check_definition(
-    state: &State,
-    name: &ServerName,
-    spec: &ServerSpec,
-    added: &ServerExtension,
-) -> Result<(), Refusal> {
+pub(super) fn check_definition(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<(), Refusal> {
     if let Some((owner, _)) = state.per_machine_servers().find(|(owner, _)| is_below(name, owner)) {
         let fix = format!("apply the spec as {owner}, or choose another name");
         return Err(in_use(name, &format!("names that begin with `{owner}.` are instances of server/{owner}: {fix}")));
     }
-    if state.server(name).is_some() && state.is_per_machine(name) != added.per_machine {
+    if state.server(name).is_some() && state.is_per_machine(name) != spec.per_machine {
         return Err(in_use(name, "`per_machine` cannot change: stop and remove the server, then apply the spec"));
     }
 
-    let options = spec.options();
-    options.after.iter().try_for_each(|other| check_nameable(state, "after", other))?;
-    options.with.iter().try_for_each(|other| check_nameable(state, "with", other))?;
-    if added.per_machine { check_per_machine(state, name, spec, &options) } else { Ok(()) }
+    spec.after.iter().try_for_each(|other| check_nameable(state, "after", other))?;
+    spec.with.iter().try_for_each(|other| check_nameable(state, "with", other))?;
+    if spec.per_machine { check_per_machine(state, name, spec) } else { Ok(()) }
 }
 
 /// Checks that a spec can run on every matching machine, and that its instances can be named.
-fn check_per_machine(
-    state: &State,
-    name: &ServerName,
-    spec: &ServerSpec,
-    options: &ServerOptions,
-) -> Result<(), Refusal> {
+fn check_per_machine(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<(), Refusal> {
     let invalid = |reason: &str| Err(Refusal::Invalid(format!("`per_machine` {reason}")));
     if !spec.addresses.is_empty() {
         return invalid(&format!(
@@ -68,7 +56,7 @@ fn check_per_machine(
     if spec.failback != Failback::Manual {
         return invalid("instances never move: remove `failback`");
     }
-    if options.with.as_ref().is_some_and(|other| !state.is_per_machine(other)) {
+    if spec.with.as_ref().is_some_and(|other| !state.is_per_machine(other)) {
         return invalid("instances never move, so `with` must name another per-machine server: use `after` instead");
     }
 
@@ -118,22 +106,20 @@ fn edit(state: &mut State, name: &ServerName, change: impl FnOnce(&mut InstanceS
 }
 
 /// Returns the spec that an instance should have.
-fn derive(state: &State, instance: &Instance) -> Option<(ServerSpec, ServerExtension)> {
-    let (spec, added) = (state.server(&instance.of)?.spec.clone(), state.server_extension(&instance.of)?.clone());
-    let spec =
-        ServerSpec { candidates: vec![instance.machine.clone()], labels: BTreeMap::new(), migrates: false, ..spec };
-    Some((spec, ServerExtension { per_machine: false, ..added }))
+fn derive(state: &State, instance: &Instance) -> Option<ServerSpec> {
+    let (spec, candidates) = (state.server(&instance.of)?.spec.clone(), vec![instance.machine.clone()]);
+    Some(ServerSpec { candidates, labels: BTreeMap::new(), migrates: false, per_machine: false, ..spec })
 }
 
 /// Gives an instance the current spec, and that spec's version.
 fn adopt(state: &mut State, name: &ServerName, events: &mut Vec<Event>) {
     let Some(version) = state.server(state.defined_as(name)).map(|server| server.version) else { return };
     let Some(server) = state.server(name).filter(|server| server.version != version).cloned() else { return };
-    let Some((spec, added)) = state.instance(name).and_then(|instance| derive(state, instance)) else { return };
+    let Some(spec) = state.instance(name).and_then(|instance| derive(state, instance)) else { return };
     if let Some(assignment) = server.assignment() {
         state.machines.orders_changed(&assignment.machine, state.revision());
     }
-    state.servers.extensions.set(name, added);
+    state.servers.lower_extension(name, Some(&spec));
     store_server(state, name, Server { spec, version, ..server });
     events.push(Event::ServerDefined { server: name.clone(), version });
 }
@@ -187,13 +173,13 @@ fn finish_if_idle(state: &mut State, definition_name: &ServerName, events: &mut 
 pub(super) fn redefine(state: &mut State, definition_name: &ServerName, events: &mut Vec<Event>) {
     for name in names(state, definition_name) {
         let Some((server, instance)) = state.server(&name).zip(state.instance(&name)) else { continue };
-        let (Some((spec, _)), status) = (derive(state, instance), &instance.status) else { continue };
+        let (Some(spec), status) = (derive(state, instance), &instance.status) else { continue };
 
         // A wrong check kills every instance that gets it, so it goes on trial like a new command.
         let is_equivalent = server.spec.runs_alike(&spec) && server.spec.check == spec.check;
         let is_failing = status.has_failed || failure_of(state, &name).is_some();
         let is_queued = status.is_outdated && (status.restart.is_some() || is_failing);
-        let is_outdated = !is_equivalent || is_queued || is_failing && server.spec != spec;
+        let is_outdated = !is_equivalent || is_queued || is_failing && !server.spec.is_same_but_for_extension(&spec);
 
         // A stuck teardown needs the corrected hook now.
         let is_stuck = server.assignment().is_some_and(|assignment| assignment.status.is_stuck());
@@ -345,11 +331,11 @@ fn create(
     let definition = state.server(definition_name).filter(|_| state.servers.all.len() < SERVERS_MAX)?;
     let instance =
         Instance { of: definition_name.clone(), machine: machine.clone(), status: InstanceStatus::default() };
-    let (spec, extension) = derive(state, &instance)?;
+    let spec = derive(state, &instance)?;
     let server = Server { version: definition.version, wanted: definition.wanted, ..new_server(state, spec) };
 
     events.push(Event::ServerDefined { server: name.clone(), version: server.version });
-    state.servers.extensions.set(&name, extension);
+    state.servers.lower_extension(&name, Some(&server.spec));
     state.servers.instances.insert(name.clone(), Arc::new(instance));
     store_server(state, &name, server);
 

@@ -100,7 +100,7 @@ fn check_departure(state: &State, Departure { server: name, token, version, to }
     if (server.last_token, server.version) != (*token, *version) || is_assigned && !server.is_staying() {
         return Err(outdated(name, "its assignment or its spec has changed"));
     }
-    if is_assigned && to.is_none() && !state.server_extension(name).is_some_and(|added| added.preemptible) {
+    if is_assigned && to.is_none() && !state.server(name).is_some_and(|server| server.spec.preemptible) {
         return Err(outdated(name, "the server is not preemptible"));
     }
     Ok(())

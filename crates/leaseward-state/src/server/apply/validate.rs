@@ -6,19 +6,13 @@ use crate::feature::ADDRESS_PREFIXES;
 use crate::limits::SPEC_BYTES_MAX;
 use crate::name::ServerName;
 use crate::refusal::Refusal;
-use crate::server::spec::ServerExtension;
-use crate::server::{ManagerKind, ServerOptions, ServerSpec};
+use crate::server::{ManagerKind, ServerSpec};
 use crate::standby::spec::CheckKind;
 use crate::state::State;
 
 /// An address follows one server.
-pub(super) fn check_addresses(
-    state: &State,
-    name: &ServerName,
-    spec: &ServerSpec,
-    added: &ServerExtension,
-) -> Result<(), Refusal> {
-    for ip in &added.unprobed {
+pub(super) fn check_addresses(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<(), Refusal> {
+    for ip in &spec.unprobed {
         if !spec.addresses.iter().any(|address| address.ip.parse() == Ok(*ip)) {
             return Err(Refusal::Invalid(format!(
                 "cannot skip the probe of {ip}: add it to the addresses of server/{name}"
@@ -26,7 +20,7 @@ pub(super) fn check_addresses(
         }
     }
 
-    for (ip, prefix) in &added.prefixes {
+    for (ip, prefix) in &spec.prefixes {
         let is_own = spec.addresses.iter().any(|address| address.ip.parse() == Ok(*ip));
         if !is_own || !(1..if ip.is_ipv4() { 32 } else { 128 }).contains(prefix) {
             return Err(Refusal::Invalid(format!("{ip}/{prefix} is not the subnet of an address of server/{name}")));
@@ -55,17 +49,17 @@ pub(super) fn check_addresses(
 }
 
 /// A standby check needs an agent to run it, and a server that is free to choose its machine.
-pub(super) fn check_standby(spec: &ServerSpec, added: &ServerExtension) -> Result<(), Refusal> {
+pub(super) fn check_standby(spec: &ServerSpec) -> Result<(), Refusal> {
     CheckKind::ALL.into_iter().try_for_each(|kind| {
-        let (Some(check), key) = (kind.of(added), kind.key()) else { return Ok(()) };
+        let (Some(check), key) = (kind.of(spec), kind.key()) else { return Ok(()) };
         let conflict = match kind {
             _ if spec.manager == ManagerKind::Ssh => {
                 Some(format!("a control script cannot run `{key}`: remove it, or `manager = \"ssh\"`"))
             }
-            CheckKind::Standby if added.per_machine => {
+            CheckKind::Standby if spec.per_machine => {
                 Some("with `per_machine`, no machine is a standby: replace `standby_check` with `check`".to_owned())
             }
-            CheckKind::Preference if added.per_machine || added.with_service.is_some() => Some(format!(
+            CheckKind::Preference if spec.per_machine || spec.with_service.is_some() => Some(format!(
                 "a server that is `per_machine` or runs `with` a service does not choose its machine: remove `{key}`"
             )),
             _ => None,
@@ -75,8 +69,8 @@ pub(super) fn check_standby(spec: &ServerSpec, added: &ServerExtension) -> Resul
 }
 
 /// Only a server that is free to choose its machine is ever displaced.
-pub(super) fn check_preemptible(added: &ServerExtension) -> Result<(), Refusal> {
-    if added.preemptible && (added.per_machine || added.with_service.is_some()) {
+pub(super) fn check_preemptible(spec: &ServerSpec) -> Result<(), Refusal> {
+    if spec.preemptible && (spec.per_machine || spec.with_service.is_some()) {
         let reason = "a server that is `per_machine` or runs `with` a service is never displaced: remove `preemptible`";
         return Err(Refusal::Invalid(reason.into()));
     }
@@ -84,12 +78,12 @@ pub(super) fn check_preemptible(added: &ServerExtension) -> Result<(), Refusal> 
 }
 
 pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {
-    let options = ServerOptions::read(&spec.environment).map_err(Refusal::Invalid)?;
-    if options.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {
+    spec.check_readable().map_err(Refusal::Invalid)?;
+    if spec.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {
         return Err(Refusal::Invalid("a server needs a command".into()));
     }
     let texts = spec.command.iter().chain(&spec.stop_command).map(String::len).sum::<usize>()
-        + spec.environment.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
+        + spec.stored_environment_len()
         + spec.hooks.values().map(crate::server::Hook::stored_len).sum::<usize>()
         + spec.mounts.iter().flat_map(|mount| &mount.options).map(String::len).sum::<usize>()
         + spec.labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();

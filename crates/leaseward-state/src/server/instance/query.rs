@@ -18,7 +18,7 @@ impl State {
     /// Returns whether a server has `per_machine` set. Its instances do not.
     #[must_use]
     pub fn is_per_machine(&self, name: &ServerName) -> bool {
-        self.server_extension(name).is_some_and(|added| added.per_machine)
+        self.servers.extensions.get(name).is_some_and(|added| added.per_machine)
     }
 
     /// Returns the record of a server that is an instance of a per-machine server.

@@ -121,7 +121,7 @@ impl State {
         let Some((server, assignment)) = server.and_then(|server| Some((server, server.assignment()?))) else {
             return false;
         };
-        let held = Some((name.clone(), assignment.token, server.spec.clone()));
+        let held = Some((name.clone(), assignment.token, server.spec.without_extension()));
         let is_primary = |it: &&ServiceName| self.has_position(it) && self.service_holder(it) == Some(name);
         let services: Vec<_> = self.services.replication.keys().filter(is_primary).cloned().collect();
         for service in &services {

@@ -16,7 +16,7 @@ const EXPECTED_MS_MAX: u64 = 3_600_000;
 /// Returns the timeouts that a server leaves to its unit.
 #[must_use]
 pub fn inherited_timeouts(state: &State, name: &ServerName) -> InheritedTimeouts {
-    state.server_extension(name).map(|added| added.inherited_timeouts).unwrap_or_default()
+    state.server(name).map(|server| server.spec.inherited_timeouts).unwrap_or_default()
 }
 
 /// Returns the grace period that a server's agent is ordered to allow a stop.

@@ -63,8 +63,8 @@ pub(crate) struct ServerEvent {
 /// Something that has happened.
 #[derive(Debug)]
 pub(crate) enum Input {
-    /// New orders, with the systemd units of their servers.
-    View(MachineView, BTreeMap<String, String>),
+    /// New orders.
+    View(MachineView),
     Event(ServerEvent),
     /// The result of [`Effect::ConfirmEnd`], if the token was retired.
     EndConfirmed(ServerEvent),
@@ -114,8 +114,7 @@ pub(crate) enum Effect {
 /// An effect that runs in the background.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// Starts a server, with its systemd unit if it has one.
-    Start(Box<StartOrder>, Option<String>),
+    Start(Box<StartOrder>),
     /// Ends a start as a launch that has failed for this reason.
     FailStart(ServerName, FencingToken, String),
     Stop {

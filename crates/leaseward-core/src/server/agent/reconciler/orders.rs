@@ -1,6 +1,5 @@
 //! Begins the next step that one server's order needs.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
 
@@ -23,7 +22,6 @@ pub(super) struct Pass<'a> {
     pub(super) now: Instant,
     pub(super) facts: &'a Facts,
     pub(super) view: &'a MachineView,
-    pub(super) units: &'a BTreeMap<String, String>,
     pub(super) sets: &'a Sets,
 }
 
@@ -97,8 +95,7 @@ impl Server<'_> {
                 let unearned = if SafetyRule::StartGrant.is_disabled() { grants.ttl } else { Duration::ZERO };
                 let deadline = grants.deadline + unearned;
                 let order = StartOrder { server, spec: spec.clone(), token, deadline, clients: clients.to_vec() };
-                self.effects
-                    .push(Effect::Spawn(Step::Start(Box::new(order), pass.units.get(self.name.as_str()).cloned())));
+                self.effects.push(Effect::Spawn(Step::Start(Box::new(order))));
                 Phase::Starting(start, Box::new(spec.clone()))
             }
             other => other,

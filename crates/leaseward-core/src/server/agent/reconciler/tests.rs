@@ -82,7 +82,7 @@ impl Agent {
         let mut texts = Vec::new();
         for effect in effects {
             texts.push(match effect {
-                Effect::Spawn(Step::Start(order, _)) => format!("Start {}", order.token),
+                Effect::Spawn(Step::Start(order)) => format!("Start {}", order.token),
                 Effect::Spawn(Step::Stop { token, mode, retires, .. }) => {
                     format!("{} {token}{}", variant(&mode), if retires { "" } else { " to restart" })
                 }
@@ -121,7 +121,7 @@ impl Agent {
 
     fn view(&mut self, revision: u64, orders: Vec<Order>) -> Vec<String> {
         let view = MachineView { revision: Revision(revision), orders, ..MachineView::default() };
-        self.input(Input::View(view, BTreeMap::new()))
+        self.input(Input::View(view))
     }
 
     fn order(&mut self, revision: u64, action: Action) -> Vec<String> {
