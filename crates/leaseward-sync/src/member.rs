@@ -14,6 +14,7 @@ pub mod backoff;
 mod cache;
 mod disk;
 mod fetch;
+mod gate;
 pub(crate) mod hooks;
 mod inotify;
 mod inputs;
@@ -23,6 +24,7 @@ pub(crate) mod render;
 mod running;
 mod secrets;
 pub mod servers;
+mod source;
 pub(crate) mod task;
 pub mod template;
 mod watch_scope;
@@ -30,14 +32,11 @@ mod watch_scope;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::future::Future;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use leaseward_os::{TaskSet, spawn_blocking};
-use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, SyncState};
@@ -47,7 +46,6 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::cache::MemoryBudget;
-pub use self::inputs::{InputSource, InputsError, Polling};
 use self::inputs::{Inputs, NoInputs};
 use self::servers::{NoServers, Servers};
 use self::task::{ReloadMarker, SetTask, TaskState};
@@ -58,6 +56,10 @@ use crate::install::tree::{SetDirs, is_record};
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
 use crate::member::template::{Facts, RendererProgram};
 use crate::origin::Origin;
+
+pub use self::gate::{DrainFuture, DrainSlot, DrainSlotFuture, Gate, NoGate};
+pub use self::inputs::{InputSource, InputsError, Polling};
+pub use self::source::{ArrivalFuture, Blob, BlobFuture, BlobsFuture, DeltaFuture, FetchError, Source, Supplied};
 
 /// The subdirectory of the state directory that holds each set's state.
 const SETS: &str = "sets";
@@ -100,167 +102,6 @@ pub struct Report {
     pub state: SyncState,
     /// The attempt and render inputs that the state refers to.
     pub terms: RenderInputs,
-}
-
-/// A blob as a source supplies it. The member verifies either form.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Blob {
-    /// The plain bytes.
-    Plain(Vec<u8>),
-    /// The stored form, as [`crate::BlobStore::get_frame`] returns it.
-    Frame(SharedBytes),
-}
-
-/// Why a source could not supply a blob.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-// Low roles read the message, and a whole digest would let them fetch the blob.
-#[error("blob {:.12}: {why}", digest.to_string())]
-pub struct FetchError {
-    /// The digest of the requested blob.
-    pub digest: Digest,
-    /// The cause, worded for an operator.
-    pub why: String,
-    /// Whether most of the contacted voters responded. If not, the cause may be just a network fault or a restart.
-    pub is_answered: bool,
-}
-
-/// A pending blob fetch. Drop it to cancel.
-pub type BlobFuture<'a> = Pin<Box<dyn Future<Output = Result<Blob, FetchError>> + Send + 'a>>;
-
-/// Fetched data and the voter that supplied it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Supplied<T> {
-    /// The supplier, as passed to [`Source::refuse`].
-    pub who: String,
-    /// The data, not yet verified.
-    pub given: T,
-}
-
-/// A pending fetch of several blobs. Drop it to cancel.
-pub type BlobsFuture<'a> = Pin<Box<dyn Future<Output = Result<Supplied<Vec<(Digest, Blob)>>, FetchError>> + Send + 'a>>;
-
-/// A pending delta fetch. Drop it to cancel.
-pub type DeltaFuture<'a> = Pin<Box<dyn Future<Output = Option<Supplied<SharedBytes>>> + Send + 'a>>;
-
-/// A wait for blobs that are already in transit to this machine.
-pub type ArrivalFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
-
-/// Supplies blobs from any voter, nearest first. Every method must finish in bounded time and be cancel safe, because a
-/// newer version cancels the fetch.
-pub trait Source: Send + Sync + 'static {
-    /// Fetches a blob.
-    fn fetch(&self, digest: Digest) -> BlobFuture<'_>;
-
-    /// Fetches at least one of these blobs. Different values of `voter_index` spread requests over equally near voters.
-    fn fetch_many<'a>(&'a self, digests: &'a [Digest], voter_index: usize) -> BlobsFuture<'a> {
-        let _ = voter_index;
-        Box::pin(async move {
-            let given = match digests.first() {
-                Some(first) => vec![(*first, self.fetch(*first).await?)],
-                None => Vec::new(),
-            };
-            Ok(Supplied { who: "the source".to_owned(), given })
-        })
-    }
-
-    /// Returns whether this machine holds a blob, so that it need not be fetched and [`Source::read_here`] can supply
-    /// it.
-    fn is_here(&self, digest: Digest) -> bool {
-        let _ = digest;
-        false
-    }
-
-    /// Waits for those blobs that are already in transit to this machine, and calls `on_arrival` as they arrive. Cancel
-    /// safe.
-    fn wait_here<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> ArrivalFuture<'a> {
-        let _ = (digests, on_arrival);
-        Box::pin(async {})
-    }
-
-    /// Returns a local blob, unverified, if it still exists. Blocks on the disk.
-    fn read_here(&self, digest: Digest) -> Option<Blob> {
-        let _ = digest;
-        None
-    }
-
-    /// Reports that `supplier` returned wrong data, so that it is tried last for a while.
-    fn refuse(&self, supplier: &str, reason: &str) {
-        let _ = (supplier, reason);
-    }
-
-    /// Returns the part of the cluster's ID that survives a restore, if it is known.
-    fn lineage(&self) -> Option<u64> {
-        None
-    }
-
-    /// Returns a counter of the bytes of content that this machine receives, for any set. It may restart at any time.
-    fn bytes_received(&self) -> u64 {
-        0
-    }
-
-    /// Fetches a delta from the manifest `base` to `next`, if one is available.
-    fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> DeltaFuture<'a> {
-        let _ = (set, base, next);
-        Box::pin(async { None })
-    }
-}
-
-/// Takes this machine out of its load balancer and puts it back.
-pub trait Gate: Send + Sync + 'static {
-    /// Records that a set has no version here. Returns true if the machine was serving before it got the set; it then
-    /// stays in service, or returns, until asked to leave. Otherwise the machine is out of service.
-    fn lacks(&self, set: &SetName) -> bool;
-
-    /// Records whether programs have had a version of the set, for per-set readiness checks, whether or not the set
-    /// drains.
-    fn has_version(&self, set: &SetName, has_version: bool) {
-        let _ = (set, has_version);
-    }
-
-    /// Records whether the set's directory is missing, for per-set readiness checks.
-    fn is_gone(&self, set: &SetName, is_missing: bool) {
-        let _ = (set, is_missing);
-    }
-
-    /// Waits for a drain slot. At most `limit` machines are out at once, or one if `limit` is 0. Cancel safe.
-    fn acquire_slot<'a>(&'a self, set: &'a SetName, limit: u32) -> DrainSlotFuture<'a> {
-        let _ = (set, limit);
-        Box::pin(async { None })
-    }
-
-    /// Takes the machine out because of a set. Returns when its sessions have ended, or after `timeout`.
-    fn leave<'a>(&'a self, set: &'a SetName, timeout: std::time::Duration) -> DrainFuture<'a>;
-
-    /// Puts the machine back, as far as this set is concerned.
-    fn come_back(&self, set: &SetName);
-}
-
-/// A drain slot: permission to be out of the load balancer. Dropping it frees the slot for the next machine.
-pub trait DrainSlot: Send + Sync {
-    /// Completes when the slot may have passed to another machine because this one was unreachable. Cancel safe.
-    fn lost(&self) -> DrainFuture<'_>;
-}
-
-/// A wait for a drain slot. Yields `None` if no slot is needed.
-pub type DrainSlotFuture<'a> = Pin<Box<dyn Future<Output = Option<Arc<dyn DrainSlot>>> + Send + 'a>>;
-
-/// A wait for a drain to finish, or for a drain slot to be lost.
-pub type DrainFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
-
-/// The gate for a machine without a load balancer.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct NoGate;
-
-impl Gate for NoGate {
-    fn lacks(&self, _: &SetName) -> bool {
-        false
-    }
-
-    fn leave<'a>(&'a self, _: &'a SetName, _: std::time::Duration) -> DrainFuture<'a> {
-        Box::pin(async {})
-    }
-
-    fn come_back(&self, _: &SetName) {}
 }
 
 /// Settings of a member.
