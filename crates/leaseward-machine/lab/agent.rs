@@ -8,7 +8,7 @@ use std::time::Duration;
 use leaseward_machine::supervisor::SupervisorEventKind;
 use leaseward_machine::{BootInstant, Error, GuardOrder, Guarded, StartOrder, StopMode, Supervisor, SupervisorConfig};
 use leaseward_state::name::{LeaseName, MachineName, ServerName};
-use leaseward_state::server::{Exit, RestartPolicy, ServerSpec};
+use leaseward_state::server::{Exit, FenceLevel, RestartPolicy, ServerSpec};
 use leaseward_state::token::FencingToken;
 use tokio::time::{interval, timeout};
 
@@ -147,6 +147,8 @@ fn spec<'a>(command: impl IntoIterator<Item = &'a str>) -> ServerSpec {
         start_timeout_ms: 5_000,
         stop_grace_ms: 100,
         restart: RestartPolicy { in_place: 0, ..RestartPolicy::default() },
+        // So that it also starts where namespaces are forbidden.
+        requires_fence: FenceLevel::F0,
         ..ServerSpec::new(command)
     }
 }

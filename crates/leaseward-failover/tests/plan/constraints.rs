@@ -326,7 +326,7 @@ fn in_maintenance_nothing_is_moved_and_stopped_servers_are_still_settled() {
 fn confirm_dead_applies_only_to_a_lost_machine() {
     let mut world = world_with(&["m2"]);
     world.machine("m1", FenceLevel::F0);
-    world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
+    world.server("a", |spec| (spec.candidates, spec.requires_fence) = (machines(&["m1", "m2"]), FenceLevel::F0));
     settle(&mut world, &["a"]);
     assert_matches!(world.confirm_dead("m1"), Reply::Refused(_), "its agent is connected");
     world.close("m1");
@@ -373,10 +373,10 @@ fn control_script_runs_only_compatible_servers() {
         profile.fence = level;
     };
     world.machine_with("m2", |profile| by_ssh(profile, FenceLevel::F0));
-    world.server("a", |spec| spec.manager = ManagerKind::Ssh);
-    world.server("b", |_| ());
+    world.server("a", |spec| (spec.manager, spec.requires_fence) = (ManagerKind::Ssh, FenceLevel::F0));
+    world.server("b", |spec| spec.requires_fence = FenceLevel::F0);
     world.server("c", |spec| {
-        spec.manager = ManagerKind::Ssh;
+        (spec.manager, spec.requires_fence) = (ManagerKind::Ssh, FenceLevel::F0);
         spec.limits.processes = Some(9);
     });
     check(

@@ -175,7 +175,7 @@ fn certificate_skips_the_grace_period() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F0);
     world.machine("m2", FenceLevel::F2);
-    world.server("a", |_| ());
+    world.server("a", |spec| spec.requires_fence = FenceLevel::F0);
     world.apply_plan();
     world.close("m1");
     world.dead("a", None);
@@ -183,13 +183,22 @@ fn certificate_skips_the_grace_period() {
 }
 
 #[test]
+fn server_with_the_default_spec_avoids_an_unfenced_machine() {
+    let mut world = World::default();
+    world.machine("m1", FenceLevel::F0);
+    world.machine("m2", FenceLevel::F1);
+    world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
+    check(&mut world, &expect!["assign a to m2 (Started)\n"]);
+}
+
+#[test]
 fn f0_failover_needs_an_explicit_grace_period() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F0);
     world.machine("m2", FenceLevel::F2);
-    world.server("a", |_| ());
+    world.server("a", |spec| spec.requires_fence = FenceLevel::F0);
     world.server("b", |spec| {
-        spec.grace_ms = Some(700);
+        (spec.requires_fence, spec.grace_ms) = (FenceLevel::F0, Some(700));
         spec.candidates = machines(&["m1", "m2"]);
     });
     world.apply_plan();
@@ -350,7 +359,7 @@ fn plans_are_deterministic_and_wait_for_fencing() {
         }
         for name in ["a", "b", "c"] {
             let grace = (rng.below(2) == 0).then_some(500);
-            world.server(name, |spec| spec.grace_ms = grace);
+            world.server(name, |spec| (spec.requires_fence, spec.grace_ms) = (FenceLevel::F0, grace));
         }
         for _ in 0..120 {
             world.now += Duration::from_millis(rng.below(300));

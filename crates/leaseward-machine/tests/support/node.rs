@@ -6,7 +6,7 @@ use leaseward_machine::{
     Adopted, BootInstant, Error, StartOrder, Supervisor, SupervisorConfig, SupervisorEvent, SupervisorEventKind,
 };
 use leaseward_state::name::{MachineName, ServerName};
-use leaseward_state::server::{RestartPolicy, ServerSpec};
+use leaseward_state::server::{FenceLevel, RestartPolicy, ServerSpec};
 use leaseward_state::token::FencingToken;
 use leaseward_test_support::wait::Wait;
 use tokio::sync::mpsc::Receiver;
@@ -42,6 +42,8 @@ pub(crate) fn spec(command: &[&str]) -> ServerSpec {
         start_timeout_ms: WAIT_MAX_MS,
         stop_grace_ms: WAIT_MAX_MS / 2,
         restart: RestartPolicy { in_place: 2, per_ms: 60_000, backoff_ms: vec![0, 20], ..RestartPolicy::default() },
+        // So that it also starts where namespaces are forbidden.
+        requires_fence: FenceLevel::F0,
         ..ServerSpec::new(command.iter().copied())
     }
 }

@@ -111,11 +111,10 @@ pub struct ServerSpec {
 }
 
 impl ServerSpec {
-    /// Returns a spec that runs `command` on any machine.
+    /// Returns a spec that runs `command` on any machine with fence level F1 or higher, as a spec file does.
     ///
-    /// Unlike a spec file, it requires only fence level **F0**. On a machine at that level nothing guarantees that the
-    /// server stops with its lease, so two instances can run; `leaseward status` then warns. Set
-    /// [`requires_fence`](Self::requires_fence) to [`FenceLevel::F1`] or higher to rule that out.
+    /// To allow a machine at F0, set [`requires_fence`](Self::requires_fence) and [`grace_ms`](Self::grace_ms). Nothing
+    /// there guarantees that the server stops with its lease, so two instances can run.
     #[must_use]
     pub fn new<T: Into<String>>(command: impl IntoIterator<Item = T>) -> Self {
         Self {
@@ -130,7 +129,7 @@ impl ServerSpec {
             weight: 1,
             migrates: true,
             failback: Failback::Manual,
-            requires_fence: FenceLevel::F0,
+            requires_fence: FenceLevel::F1,
             grace_ms: None,
             check: None,
             start_timeout_ms: START_TIMEOUT_MS,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leaseward_os::spawn;
 use leaseward_state::name::{MachineName, ServerName};
-use leaseward_state::server::{Announce, FloatingAddress, RestartPolicy, ServerSpec};
+use leaseward_state::server::{Announce, FenceLevel, FloatingAddress, RestartPolicy, ServerSpec};
 use leaseward_state::token::FencingToken;
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
@@ -122,6 +122,8 @@ fn spec(command: Vec<String>) -> ServerSpec {
         start_timeout_ms: 5_000,
         stop_grace_ms: 100,
         restart: RestartPolicy { in_place: 0, ..RestartPolicy::default() },
+        // So that it also starts where namespaces are forbidden.
+        requires_fence: FenceLevel::F0,
         ..ServerSpec::new(command)
     }
 }
