@@ -25,6 +25,7 @@ pub(crate) mod withheld;
 pub use ignore::StoredIgnore;
 pub use spelling::Spelling;
 pub use storable::check_storable;
+mod boot_id;
 pub(crate) mod server_extension;
 mod server_options;
 mod server_put;
@@ -32,6 +33,7 @@ mod server_record;
 mod server_spec;
 #[cfg(test)]
 mod server_tests;
+mod set_order;
 pub(crate) mod spelling;
 
 pub use server_options::is_reserved_variable;

@@ -34,7 +34,6 @@ pub mod invariants;
 pub mod kv;
 pub mod label;
 pub mod lease;
-mod legacy;
 pub mod limits;
 pub mod machine;
 pub mod name;

@@ -70,11 +70,32 @@ pub enum SessionEnd {
     Idle,
 }
 
+/// Identifies one boot of a machine. Only a change from one known ID to another proves a reboot.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum BootId {
+    /// The kernel's random ID.
+    Known(String),
+    /// The machine's ID cannot be read.
+    Unknown {
+        /// The machine's name.
+        machine: String,
+    },
+    /// None was reported.
+    #[default]
+    Missing,
+}
+
+impl BootId {
+    pub(crate) fn is_known(&self) -> bool {
+        matches!(self, Self::Known(_))
+    }
+}
+
 /// Identifies one run of an agent within one boot of its machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnation {
-    /// The kernel's random id of this boot.
-    pub boot_id: String,
+    /// The boot.
+    pub boot_id: BootId,
     /// The upper half is a random number, chosen by an agent that has no record of an earlier run. The lower half
     /// counts the sessions that this agent and its successors have requested since.
     pub instance: u128,

@@ -86,6 +86,8 @@ pub struct WantedSet {
     pub restores: u64,
     /// The set's policy.
     pub spec: Arc<SetSpec>,
+    /// The labels to render with, instead of those in the agent's settings.
+    pub labels: Option<BTreeMap<String, String>>,
 }
 
 /// The desired state of all sets. Sets that are absent are left alone.

@@ -184,7 +184,10 @@ impl Agent {
         let fence = if watchdog_ms.is_some() { FenceLevel::F4 } else { FenceLevel::F3 };
         let mut open = OpenMachine {
             machine: self.machine.clone(),
-            incarnation: Incarnation { boot_id: self.supervisor.boot_id(), instance: self.checker.next_instance(id) },
+            incarnation: Incarnation {
+                boot_id: self.supervisor.boot_id().into(),
+                instance: self.checker.next_instance(id),
+            },
             profile: MachineProfile { fence, watchdog_ms, ..MachineProfile::default() },
             swept: all_dead && (saved.is_some() || boot > 1),
             ttl_ms: self.config.ttl.as_millis() as u64,

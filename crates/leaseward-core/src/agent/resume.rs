@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use leaseward_os::{Durability, Replacement, spawn_blocking};
 use leaseward_raft::runtime::random;
-use leaseward_state::session::Incarnation;
+use leaseward_state::session::{BootId, Incarnation};
 use leaseward_state::{MachineName, SessionId};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SavedSession {
     pub(crate) session: u64,
-    pub(crate) boot_id: String,
+    pub(crate) boot_id: BootId,
     pub(crate) instance: String,
     /// The session has at least this TTL.
     pub(crate) ttl_ms: u64,
@@ -100,8 +100,8 @@ impl SessionFile {
     }
 
     /// Returns the record of this boot.
-    pub(crate) fn load(&self, boot_id: &str) -> Option<SavedSession> {
-        self.read().filter(|saved| saved.boot_id == boot_id)
+    pub(crate) fn load(&self, boot_id: &BootId) -> Option<SavedSession> {
+        self.read().filter(|saved| saved.boot_id == *boot_id)
     }
 
     /// Replaces the record, and makes all names in its directory durable.

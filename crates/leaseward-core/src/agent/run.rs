@@ -19,7 +19,7 @@ use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::FenceLevel;
-use leaseward_state::session::Incarnation;
+use leaseward_state::session::{BootId, Incarnation};
 use leaseward_state::{Code, Command};
 use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};
@@ -68,7 +68,7 @@ fn raised_level(level: FenceLevel, network_fence: bool, watchdog: bool) -> Fence
 pub struct Agent {
     config: AgentConfig,
     client: Client,
-    boot_id: String,
+    boot_id: BootId,
     /// Identifies the run directory. A wiped one gets a new mark, because it has lost its records of servers.
     run_mark: String,
     host: String,
@@ -98,7 +98,7 @@ impl Agent {
                 .cluster_pin()
                 .persist_in(config.data.join("cluster"))
                 .map_err(|error| failed(Code::Io, error.to_string()))?;
-            let boot_id = boot_id().map_err(|error| failed(Code::Io, error.to_string()))?;
+            let boot_id = boot_id().map(BootId::from).map_err(|error| failed(Code::Io, error.to_string()))?;
 
             // The supervisor locks the run directory and adopts its servers.
             let node = SupervisorConfig {

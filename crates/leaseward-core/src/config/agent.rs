@@ -78,7 +78,17 @@ pub(crate) fn wanted_sets(view: &MachineView) -> Wanted {
     let restores = view.revision.restores();
     let sets = view.sets.iter().map(|(set, order)| {
         let (live, staged) = (order.live.map(version), order.staged.map(version));
-        (set.clone(), WantedSet { live, staged, attempt: order.attempt, restores, spec: Arc::clone(&order.spec) })
+        (
+            set.clone(),
+            WantedSet {
+                live,
+                staged,
+                attempt: order.attempt,
+                restores,
+                spec: Arc::clone(&order.spec),
+                labels: order.labels.clone(),
+            },
+        )
     });
     sets.collect()
 }

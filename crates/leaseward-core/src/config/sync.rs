@@ -174,7 +174,14 @@ fn wanted(view: &SetView) -> Option<WantedSet> {
         ..SetSpec::clone(&view.spec)
     };
     let live = Some(WantedVersion { number: version.number, manifest: version.manifest });
-    Some(WantedSet { live, staged: None, attempt: 0, restores: view.revision.restores(), spec: Arc::new(spec) })
+    Some(WantedSet {
+        live,
+        staged: None,
+        attempt: 0,
+        restores: view.revision.restores(),
+        spec: Arc::new(spec),
+        labels: None,
+    })
 }
 
 /// A running sync of a set. It installs new versions in the background, and appears in `leaseward config monitor`.

@@ -82,6 +82,7 @@ pub(crate) fn rpc_responses() -> Vec<RpcResponse> {
                 staged: None,
                 attempt: 1,
                 spec: Arc::default(),
+                labels: None,
             },
         )]),
     };

@@ -109,10 +109,10 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     // A rebooted machine is indistinguishable from a second one of the same name. The newcomer is refused while the
     // first renews its session. After a real reboot, that session expires.
     let rebooted = existing.as_ref().is_some_and(|machine| machine.incarnation.boot_id != open.incarnation.boot_id);
-    let are_boot_ids_known =
-        open.incarnation.has_boot_id() && existing.as_ref().is_some_and(|machine| machine.incarnation.has_boot_id());
+    let are_boot_ids_known = open.incarnation.boot_id.is_known()
+        && existing.as_ref().is_some_and(|machine| machine.incarnation.boot_id.is_known());
     // An agent knows nothing of the servers that a control script started.
-    let is_first_agent = rebooted && open.incarnation.has_boot_id() && !are_boot_ids_known;
+    let is_first_agent = rebooted && open.incarnation.boot_id.is_known() && !are_boot_ids_known;
     if rebooted && old.is_some() {
         return Err(Refusal::InUse {
             kind: "machine".into(),

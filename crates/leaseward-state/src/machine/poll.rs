@@ -33,7 +33,7 @@ pub struct MachineView {
 }
 
 /// The desired state of one config set on a machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetOrder {
     /// The version that should be live. `None` leaves the directory untouched.
     pub live: Option<VersionOrder>,
@@ -41,8 +41,10 @@ pub struct SetOrder {
     pub staged: Option<VersionOrder>,
     /// Increases when an operator requests a retry.
     pub attempt: u64,
-    /// The config policy.
+    /// The config policy. An agent must not rely on its `members`.
     pub spec: Arc<SetSpec>,
+    /// The machine's effective labels, if files are rendered from them and an operator has overridden some.
+    pub labels: Option<BTreeMap<String, String>>,
 }
 
 /// A reference to a config version.
@@ -96,6 +98,7 @@ impl Respond for MachinePoll {
             staged: wanted.staged.map(version),
             attempt: wanted.attempt,
             spec: state.spec_for_member(machine, wanted.spec),
+            labels: state.labels_for_member(machine, wanted.spec),
         };
         let sets = state.wanted_sets(machine).map(|(name, wanted)| (name.clone(), order(wanted))).collect();
         Extended::new(

@@ -69,14 +69,15 @@ impl State {
         })
     }
 
-    /// Returns a set's policy as it is sent to a member: with the effective labels, if it needs them to render files.
-    /// A reload of a per-machine server names the member's own instance.
+    /// Returns a machine's effective labels, if they differ from its own and a set needs them to render files.
+    pub(crate) fn labels_for_member(&self, name: &MachineName, spec: &SetSpec) -> Option<BTreeMap<String, String>> {
+        self.machines.labels.get(name).filter(|_| spec.overlays || spec.templates).map(|sources| sources.effective())
+    }
+
+    /// Returns a set's policy as it is sent to a member. A reload of a per-machine server names the member's own instance.
     #[must_use]
     pub fn spec_for_member(&self, name: &MachineName, spec: &Arc<SetSpec>) -> Arc<SetSpec> {
-        let mut spec = match self.machines.labels.get(name).filter(|_| spec.overlays || spec.templates) {
-            Some(sources) => Arc::new(spec.with_ordered_labels(sources.effective())),
-            None => Arc::clone(spec),
-        };
+        let mut spec = Arc::clone(spec);
         let server = spec.reload.as_ref().and_then(|reload| reload.server.as_ref());
         if let Some(local) = server.and_then(|server| self.instance_on(server, name)).cloned()
             && let Some(reload) = &mut Arc::make_mut(&mut spec).reload

@@ -16,12 +16,13 @@ use serde::{Deserialize, Serialize};
 use super::Cordon;
 use crate::doc::document;
 use crate::feature::PROOFS;
+use crate::session::BootId;
 
 document! {
     /// A reset that has begun.
     pub struct Reset {
         /// The boot that is stuck.
-        pub(super) boot_id: String = since PROOFS,
+        pub(super) boot_id: BootId = since PROOFS,
         /// The cordon that the machine gets back afterwards.
         pub(super) cordon: Option<Cordon> = since PROOFS,
         /// Whether the hand-over has ended, so that the machine may be switched off.

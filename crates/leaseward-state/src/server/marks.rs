@@ -8,6 +8,7 @@ use crate::doc::{Document, document};
 use crate::failure::Failure;
 use crate::feature::{HELD_MOUNTS, PROBLEMS, PROOFS, RETRIES, SHARED_HOSTS};
 use crate::name::{MachineName, ServerName};
+use crate::session::BootId;
 use crate::token::{FencingToken, SessionId, Term};
 
 document! {
@@ -25,7 +26,7 @@ document! {
         /// Whether its latest instance may still have a disk or a resource that only an earlier spec names.
         pub(super) has_old_survivor: bool = since PROOFS,
         /// What its latest instance is stuck on since it lost the lease, with the boot of the machine.
-        pub(super) stuck: Option<(String, ServerStatus)> = since PROOFS,
+        pub(super) stuck: Option<(BootId, ServerStatus)> = since PROOFS,
         /// Why the fence hook last failed against its latest instance.
         pub(super) fence_error: Option<Failure> = since PROOFS,
     }

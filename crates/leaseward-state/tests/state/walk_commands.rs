@@ -181,7 +181,7 @@ fn cordon(rng: &mut Rng) -> Cordon {
 fn open_machine(rng: &mut Rng) -> OpenMachine {
     OpenMachine {
         machine: rng.machine(),
-        incarnation: Incarnation { boot_id: format!("b{}", rng.below(2)), instance: u128::from(rng.below(3)) },
+        incarnation: Incarnation { boot_id: format!("b{}", rng.below(2)).into(), instance: u128::from(rng.below(3)) },
         profile: MachineProfile { fence: FenceLevel::F2, ..MachineProfile::default() },
         swept: rng.chance(50),
         ttl_ms: if rng.chance(90) { 3_000 } else { 5 },

@@ -27,7 +27,7 @@ use std::time::Duration;
 use leaseward_os::Backoff;
 use leaseward_state::Failure;
 use leaseward_state::config::render_inputs::RenderInputs;
-use leaseward_state::config::spec::{DrainRule, SetSpec};
+use leaseward_state::config::spec::DrainRule;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
 use leaseward_state::server::Hook;
@@ -216,7 +216,7 @@ impl SetTask {
 
             if let Some(want) = &want {
                 let is_requested = *handled_attempt.get_or_insert(want.attempt) != want.attempt;
-                self.facts = self.facts_under(&want.spec);
+                self.facts = self.facts_under(&want);
                 self.terms = RenderInputs::of(want.attempt, &want.spec, &self.facts.labels);
                 let mut outcome = self.attempt(want).await;
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
@@ -408,15 +408,15 @@ impl SetTask {
         }
     }
 
-    fn facts_under(&self, spec: &SetSpec) -> Arc<Facts> {
-        match spec.ordered_labels() {
+    fn facts_under(&self, want: &WantedSet) -> Arc<Facts> {
+        match want.labels.clone() {
             Some(labels) => Arc::new(Facts { machine: self.declared.machine.clone(), labels }),
             None => Arc::clone(&self.declared),
         }
     }
 
-    fn rendered_with(&self, spec: &SetSpec) -> (bool, bool, Arc<Facts>) {
-        (spec.overlays, spec.templates, self.facts_under(spec))
+    fn rendered_with(&self, want: &WantedSet) -> (bool, bool, Arc<Facts>) {
+        (want.spec.overlays, want.spec.templates, self.facts_under(want))
     }
 
     /// Makes one pass toward `want`: opens the set, makes `want.live` live, handles drift and stages `want.staged`.
@@ -478,7 +478,7 @@ impl SetTask {
             self.state.has_owner_changed = true;
         }
         self.state.owner.clone_from(&want.spec.owner);
-        let rendered_with = Some(self.rendered_with(&want.spec));
+        let rendered_with = Some(self.rendered_with(want));
         if self.state.rendered_with != rendered_with {
             // The same version now renders to other files.
             if self.state.rendered_with.is_some() {
@@ -599,8 +599,8 @@ impl SetTask {
         }
 
         // Staging and draining take time, so confirm after each that the switch is still wanted and possible.
-        let has_same_rendering = |spec: &SetSpec| self.state.rendered_with == Some(self.rendered_with(spec));
-        if !self.still_wanted(|wanted| wanted.live == Some(goal) && has_same_rendering(&wanted.spec)) {
+        let has_same_rendering = |want: &WantedSet| self.state.rendered_with == Some(self.rendered_with(want));
+        if !self.still_wanted(|wanted| wanted.live == Some(goal) && has_same_rendering(wanted)) {
             return Ok(Outcome::Superseded);
         }
         if drains && !self.drain_for(goal, want).await {

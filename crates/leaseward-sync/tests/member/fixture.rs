@@ -240,7 +240,10 @@ impl Fixture {
     pub(crate) fn want(&self, name: &str, version: WantedVersion) {
         self.wanted.send_modify(|wanted| {
             let spec = wanted.get(&set(name)).map_or_else(Arc::default, |wanted| Arc::clone(&wanted.spec));
-            wanted.insert(set(name), WantedSet { live: Some(version), staged: None, attempt: 0, restores: 0, spec });
+            wanted.insert(
+                set(name),
+                WantedSet { live: Some(version), staged: None, attempt: 0, restores: 0, labels: None, spec },
+            );
         });
     }
 
@@ -297,7 +300,8 @@ impl Fixture {
     /// Changes the set's policy, but not its wanted version.
     pub(crate) fn set_policy(&self, name: &str, change: impl FnOnce(&mut SetSpec)) {
         self.wanted.send_modify(|wanted| {
-            let none = || WantedSet { live: None, staged: None, attempt: 0, restores: 0, spec: Arc::default() };
+            let none =
+                || WantedSet { live: None, staged: None, attempt: 0, restores: 0, labels: None, spec: Arc::default() };
             let wanted = wanted.entry(set(name)).or_insert_with(none);
             change(Arc::make_mut(&mut wanted.spec));
         });

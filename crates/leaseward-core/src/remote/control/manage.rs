@@ -15,7 +15,7 @@ use leaseward_state::command::OpenMachine;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::order::Action;
 use leaseward_state::server::FenceLevel;
-use leaseward_state::session::Incarnation;
+use leaseward_state::session::{BootId, Incarnation};
 use leaseward_state::{Code, Command, FencingToken, Reply, Revision, ServerName};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -202,7 +202,8 @@ impl Manager {
     /// Returns the machine's session, with its record if it was resumed.
     async fn session(&self, boot_id: String) -> (Keepalive, Option<SavedSession>) {
         // A machine without a boot ID gets a constant one, so that the cluster never concludes that it has rebooted.
-        let boot_id = if boot_id == "-" { Incarnation::unknown_boot(&self.config.machine) } else { boot_id };
+        let boot_id =
+            if boot_id == "-" { BootId::Unknown { machine: self.config.machine.to_string() } } else { boot_id.into() };
         let ttl_ms = u64::try_from(self.config.ttl.as_millis()).unwrap_or(u64::MAX);
         let options = KeepaliveOptions::control_script();
         let previous = self.file.load(&boot_id);

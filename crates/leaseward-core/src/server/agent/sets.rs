@@ -148,7 +148,7 @@ mod tests {
         let version = |number| VersionOrder { number, manifest: Digest([0; 32]) };
         let sets = assigned.map(|(live, staged)| {
             let (live, staged) = (live.map(version), staged.map(version));
-            (set.clone(), SetOrder { live, staged, attempt: 0, spec: Default::default() })
+            (set.clone(), SetOrder { live, staged, attempt: 0, labels: None, spec: Default::default() })
         });
         let server = ServerName::new("pay").expect("a name");
         let view = MachineView { sets: sets.into_iter().collect(), ..MachineView::default() };

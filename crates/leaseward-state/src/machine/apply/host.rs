@@ -29,7 +29,7 @@ fn store(state: &mut State, name: &MachineName, record: HostRecord) {
 }
 
 pub(super) fn identify(state: &mut State, name: &MachineName, incarnation: &Incarnation, host: &str) -> Outcome {
-    if host.len() + incarnation.boot_id.len() > TEXT_BYTES_MAX {
+    if host.len() + incarnation.boot_id.stored_len() > TEXT_BYTES_MAX {
         return Err(Refusal::Invalid(format!("a host ID and a boot ID must total at most {TEXT_BYTES_MAX} bytes")));
     }
     let current = &state.machine(name).ok_or_else(|| not_found("machine", name))?.incarnation;
@@ -71,8 +71,8 @@ pub(super) fn check_host(state: &State, machine: &Machine, open: &OpenMachine) -
     let record = record_of(state, &open.machine);
     let claim = record.claims.iter().find(|claim| claim.incarnation == open.incarnation);
     let is_new_boot = machine.incarnation.boot_id != open.incarnation.boot_id
-        && machine.incarnation.has_boot_id()
-        && open.incarnation.has_boot_id();
+        && machine.incarnation.boot_id.is_known()
+        && open.incarnation.boot_id.is_known();
     let is_other_host = claim.is_some_and(|claim| record.is_other_host(claim))
         || is_new_boot && machine.profile.address != open.profile.address;
 

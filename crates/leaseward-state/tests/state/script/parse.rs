@@ -269,7 +269,7 @@ fn machine(args: &mut Args) -> ParseResult<OpenMachine> {
     Ok(OpenMachine {
         machine: MachineName::new(args.next("machine")?)?,
         incarnation: Incarnation {
-            boot_id: args.key("boot").unwrap_or_else(|| "b1".into()),
+            boot_id: args.key("boot").map_or_else(|| "b1".into(), Into::into),
             instance: instance(args.key("run").as_deref().unwrap_or("1"))?,
         },
         profile,

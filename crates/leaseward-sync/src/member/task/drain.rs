@@ -55,8 +55,11 @@ impl SetTask {
     pub(super) async fn drain_for(&mut self, goal: WantedVersion, want: &WantedSet) -> bool {
         let spec = &*want.spec;
         let (mut wanted_rx, set) = (self.wanted.clone(), self.set.clone());
-        let is_superseded =
-            |wanted: &Wanted| wanted.get(&set).is_none_or(|now| now.live != want.live || now.spec != want.spec);
+        let is_superseded = |wanted: &Wanted| {
+            wanted
+                .get(&set)
+                .is_none_or(|now| now.live != want.live || now.spec != want.spec || now.labels != want.labels)
+        };
         tokio::select! {
             biased;
             // Drop the returned guard, which locks the channel.
