@@ -30,9 +30,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use leaseward_os::TaskSet;
-use leaseward_raft::consensus::state_machine::Published;
 use leaseward_raft::net::wire::RpcResponse;
-use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, NodeId, Replica};
+use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, NodeId, Published, Replica};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{Code, SetName, State};

@@ -15,7 +15,7 @@ pub(crate) mod network;
 pub(crate) mod outgoing_snapshots;
 pub mod peer_acks;
 pub mod proposer;
-mod published;
+pub(crate) mod published;
 pub mod sessions;
 pub(crate) mod state_digest;
 pub mod state_machine;

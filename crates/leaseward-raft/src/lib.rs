@@ -22,7 +22,7 @@ pub mod storage;
 mod timings;
 
 pub use consensus::benchmark::apply_encoded;
-pub use consensus::state_machine::Published;
+pub use consensus::published::Published;
 pub use database::exemption::inherit_exemption;
 pub use hosting::Hosting;
 pub use leaseward_postgres as postgres;

@@ -8,7 +8,6 @@ use std::path::Path;
 use leaseward_state::config::{Manifest, ManifestNode};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use crate::Facts;
 use crate::format::secret::Key;
 use crate::fs::binds::in_table;
 use crate::fs::space::unwritten;
@@ -16,6 +15,7 @@ use crate::install::files::journal;
 use crate::install::tree::{Record, slot};
 use crate::member::hooks::orphan::parse_pid;
 use crate::member::task::unignored;
+use crate::member::template::Facts;
 use crate::member::{attribution, render};
 use crate::store::{self, pack};
 

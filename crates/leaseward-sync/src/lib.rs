@@ -55,7 +55,6 @@ pub use install::tree::decision;
 pub use install::tree::retired::ReplacedTree;
 pub use install::tree::{Applied, Applier, Drift, DriftKind, Live, Needs, SetDirs};
 pub use member::render::secrets_fit;
-pub use member::template::Facts;
 #[cfg(feature = "fuzzing")]
 pub use member::template::fuzzing::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
 pub use member::template::preview::{RenderedPreview, render_preview, render_version};

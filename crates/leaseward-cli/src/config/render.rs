@@ -11,10 +11,10 @@ use leaseward_state::config::TemplateInputs;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Keys;
-use leaseward_sync::member::template::{Preview, PreviewFile, RendererProgram};
+use leaseward_sync::member::template::{Facts, Preview, PreviewFile, RendererProgram};
 use leaseward_sync::patterns::Excludes;
 use leaseward_sync::{
-    DigestMap, Error, Facts, RenderedPreview, Scanned, digest_of, render_preview, render_version, resolve_source,
+    DigestMap, Error, RenderedPreview, Scanned, digest_of, render_preview, render_version, resolve_source,
     skip_ignored_special_files,
 };
 use serde_json::json;

@@ -11,7 +11,7 @@ use leaseward_machine::Supervisor;
 use leaseward_raft::net::wire::{MachineView, VersionOrder};
 use leaseward_state::config::{ReportPlaces, SetPlaces};
 use leaseward_state::{Command, MachineName, SessionId};
-use leaseward_sync::Facts;
+use leaseward_sync::member::template::Facts;
 use leaseward_sync::member::{Member, MemberConfig, Report, Wanted, WantedSet, WantedVersion};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use leaseward_os::spawn_blocking;
-use leaseward_raft::consensus::state_machine::Published;
+use leaseward_raft::Published;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{SetName, State};

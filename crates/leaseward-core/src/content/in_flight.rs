@@ -14,9 +14,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leaseward_raft::consensus::state_machine::Published;
 use leaseward_raft::net::BytesReceived;
-use leaseward_raft::{BlobSender, NodeId};
+use leaseward_raft::{BlobSender, NodeId, Published};
 use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;

@@ -32,7 +32,7 @@ use crate::storage::store_writer::StoreWriter;
 use crate::stored::{LogPosition, StoredMembership};
 use crate::types::{Batch, BatchReplies, NodeId, NodeInfo, SnapshotFile, TypeConfig};
 
-pub use crate::consensus::published::Published;
+pub(crate) use crate::consensus::published::Published;
 
 type Failure = StorageError<NodeId>;
 type RaftEntry = openraft::Entry<TypeConfig>;

@@ -20,9 +20,10 @@ use std::time::Duration;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::{DriftRule, Layout};
 use leaseward_state::server::Hook;
+use leaseward_sync::digest_of;
 use leaseward_sync::format::secret::{Key, Keys};
+use leaseward_sync::member::template::Facts;
 use leaseward_sync::member::{MemberConfig, Report, WantedVersion};
-use leaseward_sync::{Facts, digest_of};
 
 use self::fixture::*;
 
