@@ -27,6 +27,9 @@ const HIDDEN: &[&str] = &[
     "\"unknown:\"",
 ];
 
+/// The folder that alone knows those encodings.
+const FORMAT: &str = "crates/leaseward-state/src/format/";
+
 /// The one file that spells out error codes.
 const CODES: &str = "crates/leaseward-state/src/code.rs";
 
@@ -105,9 +108,9 @@ fn file_problems(name: &str, text: &str) -> Vec<String> {
         }
     }
     let code = product_code(name, text);
-    if let Some(marker) = HIDDEN.iter().find(|marker| code.contains(**marker) && !name.contains("/legacy")) {
+    if let Some(marker) = HIDDEN.iter().find(|marker| code.contains(**marker) && !name.starts_with(FORMAT)) {
         problems
-            .push(format!("{name} spells `{marker}`, which belongs to `legacy`: give the value a field of its own"));
+            .push(format!("{name} spells `{marker}`, which belongs in {FORMAT}: give the value a field of its own"));
     }
     if name != CODES && codes_in(&code).iter().any(|found| found != "LW0000" && code.contains(&format!("\"{found}"))) {
         problems.push(format!("{name} writes an error code as a string: use `leaseward_state::Code`"));
@@ -177,7 +180,7 @@ mod tests {
         let good = "//! What it is for.\n";
         assert_eq!(count("crates/x/src/a.rs", good), 0);
         let hidden = format!("{good}const C: &str = \"/dev/null/group\";\n");
-        assert_eq!((count("crates/x/src/a.rs", &hidden), count("crates/x/src/legacy/a.rs", &hidden)), (1, 0));
+        assert_eq!((count("crates/x/src/a.rs", &hidden), count(&format!("{FORMAT}a.rs"), &hidden)), (1, 0));
         let literal = format!("{good}const C: &str = \"LW0404\";\n");
         assert_eq!((count("crates/x/src/a.rs", &literal), count("crates/x/tests/a.rs", &literal)), (1, 0));
         assert_eq!(count("crates/x/src/a.rs", "fn f() {}\n"), 1, "no header");

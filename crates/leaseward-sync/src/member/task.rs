@@ -216,7 +216,7 @@ impl SetTask {
 
             if let Some(want) = &want {
                 let is_requested = *handled_attempt.get_or_insert(want.attempt) != want.attempt;
-                self.facts = self.facts_under(&want);
+                self.facts = self.facts_under(want);
                 self.terms = RenderInputs::of(want.attempt, &want.spec, &self.facts.labels);
                 let mut outcome = self.attempt(want).await;
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
