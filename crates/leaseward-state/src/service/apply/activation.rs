@@ -144,11 +144,13 @@ impl Edit {
         match &self.service.activation {
             Some(activation) if activation.claim.is_none() && is_host_ready => {
                 let advice = "upgrade it if it is of an earlier release; a control script cannot host services";
-                self.fail(&format!("the agent on {} did not accept the grant: {advice}", activation.machine));
+                self.fail(&format!("the agent on {} did not accept the grant: {advice}", activation.machine).into());
             }
-            Some(activation) if activation.claim.is_none() => self.fail("its host did not become ready in time"),
+            Some(activation) if activation.claim.is_none() => {
+                self.fail(&"its host did not become ready in time".into())
+            }
             Some(activation) if activation.ending.is_some() && !activation.fencing => {
-                self.fence("the agent did not deactivate it in time");
+                self.fence(&"the agent did not deactivate it in time".into());
             }
             _ => return Err(self.outdated()),
         }
