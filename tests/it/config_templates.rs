@@ -39,7 +39,7 @@ async fn unbounded_template_is_refused_and_the_agent_survives() {
     good("after").await;
 }
 
-/// Returns the parent and the processor time, in ticks of 10 ms, of a filler that runs.
+/// Returns the parent and the processor time, in ticks of 10 ms, of a renderer that runs.
 fn renderer(pid: u32) -> Option<(u32, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();

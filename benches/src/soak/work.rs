@@ -261,7 +261,7 @@ pub(super) async fn transact(context: Context, mut random: SmallRng) {
     let client = context.client();
     let sent = Moment::now();
     let Some(session) = context.open(&client, TTL).await else { return };
-    let _keeper = Keepalive::start(client, session, TTL, sent);
+    let _keepalive = Keepalive::start(client, session, TTL, sent);
     while context.counters.is_running() {
         let lease = format!("transacted/{}", random.gen_range(0..1_000));
         let (lease, session) = (lease.as_str(), session.0.to_string());

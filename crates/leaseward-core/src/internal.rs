@@ -113,6 +113,6 @@ pub fn default_stop_budget(ttl: Duration) -> Duration {
 
 /// Like [`Keepalive::start`], and renews as the manager of a machine with a control script does.
 #[must_use]
-pub fn control_script_keeper(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keepalive {
+pub fn control_script_keepalive(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keepalive {
     Keepalive::start_with(KeepaliveOptions::control_script(), client, session, ttl, sent)
 }

@@ -10,7 +10,7 @@ use leaseward::client::clock::Moment;
 use leaseward::client::keepalive::Keepalive;
 use leaseward::{MachineName, ServerName, SetName};
 use leaseward_core::internal::{
-    Kills, LoopContext, ServerLoop, control_script_keeper, run_services, send_reports, sweep,
+    Kills, LoopContext, ServerLoop, control_script_keepalive, run_services, send_reports, sweep,
 };
 use leaseward_machine::{Adopted, SupervisorEvent};
 use leaseward_raft::net::transport::Transport;
@@ -216,7 +216,7 @@ impl Agent {
     }
 
     fn keepalive(&self, session: SessionId, sent: Moment) -> Keepalive {
-        let start = if has_control_script(&self.host) { control_script_keeper } else { Keepalive::start };
+        let start = if has_control_script(&self.host) { control_script_keepalive } else { Keepalive::start };
         start(self.client.clone(), session, self.config.ttl, sent)
     }
 

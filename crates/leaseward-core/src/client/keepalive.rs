@@ -95,7 +95,7 @@ pub(crate) async fn renewed_since(status: &mut watch::Receiver<SessionStatus>, t
     tokio::time::timeout(remaining, status.wait_for(is_recent)).await.ok();
 }
 
-/// The settings in which keepers differ.
+/// The settings in which keepalives differ.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeepaliveOptions {
     /// The interval between checks for a step of the wall clock.
@@ -176,7 +176,7 @@ impl Keepalive {
         *self.ttl.borrow()
     }
 
-    /// Subscribes to the TTL that the keeper relies on. It only grows.
+    /// Subscribes to the TTL that the keepalive relies on. It only grows.
     #[cfg(feature = "server")]
     pub(crate) fn ttls(&self) -> watch::Receiver<Duration> {
         self.ttl.subscribe()

@@ -1,6 +1,6 @@
-//! Sends a keeper's renewals, and decides when to leave a node that does not respond.
+//! Sends a keepalive's renewals, and decides when to leave a node that does not respond.
 //!
-//! Invariant: a renewal causes at most one ping, and only if it is late and its keeper uses [`LateRenewal::Ping`].
+//! Invariant: a renewal causes at most one ping, and only if it is late and its keepalive uses [`LateRenewal::Ping`].
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::client::Client;
 /// A shorter silence may be a retransmission or a busy node.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 
-/// What a keeper does while a renewal has no response.
+/// What a keepalive does while a renewal has no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LateRenewal {
     /// Waits for the whole timeout. Holders that can number in the thousands must do so: their pings and reconnections

@@ -15,7 +15,7 @@ use crate::client::clock::Moment;
 use crate::client::keepalive::retry_pause;
 use crate::limits::{CLOCK_STEP_CHECK, CLOCK_STEP_MIN, RENEWAL_BATCH_MAX};
 
-/// Tenure IDs by deadline.
+/// The IDs of holds, by deadline.
 type Queue = BTreeSet<(Duration, u64)>;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
