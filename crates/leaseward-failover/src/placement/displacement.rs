@@ -2,7 +2,7 @@
 //!
 //! Invariant: a result removes every obstacle on its machine, and would not do so without any one of its victims.
 //!
-//! The search is greedy. A machine's tenants and their alternatives are examined once per round, so a server that
+//! The search is greedy. A machine's occupants and their alternatives are examined once per round, so a server that
 //! stays unplaced costs about as much as ranking it.
 
 use std::cmp::Reverse;
@@ -55,7 +55,7 @@ struct Occupancy<'a> {
 /// The highest priority that stops, the highest that is displaced, and the number of displaced servers.
 type Cost = (Option<i32>, Option<i32>, usize);
 
-/// A tenant, and whether it stops instead of moving.
+/// An occupant, and whether it stops instead of moving.
 type Victim<'t, 'a> = (&'t Occupant<'a>, bool);
 
 type Selector<'a> = (&'a [MachineName], &'a BTreeMap<String, String>);
@@ -157,7 +157,7 @@ impl<'a> DisplacementSearch<'a> {
     fn clear(&mut self, load: &mut Load, claim: Claim<'_>, machine: &MachineName) -> Option<(Cost, Displacement<'a>)> {
         let (occupancy, mut stranded) = (self.occupancy(load, machine), Vec::new());
         loop {
-            // Tenants that may not stop get the first choice of destinations.
+            // Occupants that may not stop get the first choice of destinations.
             let mut chosen = select(self.state, load, claim, machine, &occupancy, &stranded)?;
             chosen.sort_by_key(|(occupant, _)| (occupant.may_stop, Reverse((occupant.priority, occupant.weight))));
 
@@ -167,7 +167,7 @@ impl<'a> DisplacementSearch<'a> {
                 if to.is_none() && !stops {
                     debug_assert!(
                         !stranded[..stranded_before].contains(&occupant.members[0].0),
-                        "a stranded tenant was chosen to move again, so the search would not end"
+                        "a stranded occupant was chosen to move again, so the search would not end"
                     );
                     stranded.push(occupant.members[0].0);
                 }
@@ -182,7 +182,7 @@ impl<'a> DisplacementSearch<'a> {
                 to.inspect(|to| load.release_on(to, member));
             }
 
-            // A newly stranded tenant must stop or stay, which may change the best choice of victims.
+            // A newly stranded occupant must stop or stay, which may change the best choice of victims.
             if stranded.len() == stranded_before {
                 let leaving = occupancy.leaving.iter().map(|(name, _)| *name).collect();
                 return Some((cost(&chosen), Displacement { machine: machine.clone(), victims, leaving }));
@@ -299,7 +299,7 @@ pub(super) fn is_leaving(state: &State, (name, server): Member<'_>, machine: &Ma
         && !state.dependents(name).iter().any(|(_, other)| is_stuck(other))
 }
 
-/// Chooses the tenants that must leave a machine. The `stranded` ones turned out to have no destination.
+/// Chooses the occupants that must leave a machine. The `stranded` ones turned out to have no destination.
 fn select<'t, 'a>(
     state: &State,
     load: &Load,
@@ -327,7 +327,7 @@ fn select<'t, 'a>(
         return None;
     }
 
-    // Tenants that conflict by anti-affinity must leave, whatever the capacity. If one cannot, the machine is no use.
+    // Occupants that conflict by anti-affinity must leave, whatever the capacity. If one cannot, the machine is no use.
     let (mut chosen, mut needed) = (Vec::<Victim<'t, 'a>>::new(), weight(claim.members));
     for other in load.servers_on(machine) {
         if is_member(claim.members, other) || is_member(&occupancy.leaving, other) {
@@ -345,7 +345,7 @@ fn select<'t, 'a>(
     let lacking = capacity.map_or(0, |capacity| needed.saturating_sub(capacity.into()));
     let (required, mut freed) = (chosen.len(), chosen.iter().map(|(occupant, _)| occupant.weight).sum::<u64>());
 
-    // Among equals, the smallest tenant that suffices, or else the largest.
+    // Among equals, the smallest occupant that suffices, or else the largest.
     let rest = lacking.saturating_sub(freed);
     options.sort_by_key(|(it, stops)| (*stops, it.priority, Reverse(it.weight.min(rest)), it.members.len(), it.weight));
     let mut options = options.into_iter();
