@@ -53,7 +53,7 @@ pub use install::takeover::{Takeover, TakeoverPlan};
 #[cfg(feature = "simulation")]
 pub use install::tree::decision;
 pub use install::tree::retired::ReplacedTree;
-pub use install::tree::{Applied, Applier, Drift, DriftKind, Live, Needs, SetDirs};
+pub use install::tree::{Applied, Applier, Drift, DriftKind, InstallNeeds, Live, SetDirs};
 pub use member::render::secrets_fit;
 #[cfg(feature = "fuzzing")]
 pub use member::template::fuzzing::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};

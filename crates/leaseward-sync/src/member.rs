@@ -154,7 +154,7 @@ impl MemberConfig {
     /// Returns the marker file if the set's directory may contain decrypted secrets, including those of a removed set
     /// or a set of another name. Blocks on the disk.
     #[must_use]
-    pub fn note_of_secrets(&self, set: &SetName) -> Option<PathBuf> {
+    pub fn secrets_marker(&self, set: &SetName) -> Option<PathBuf> {
         secrets::find_marker(&self.dirs(set))
     }
 }
@@ -168,7 +168,7 @@ pub fn had_sets(state_dir: &Path) -> bool {
 /// Returns the sets whose reload was interrupted by an agent crash while the machine was drained. Their programs may be
 /// partly reloaded.
 #[must_use]
-pub fn cut_short(state_dir: &Path) -> BTreeSet<SetName> {
+pub fn interrupted_reloads(state_dir: &Path) -> BTreeSet<SetName> {
     let sets = inside(&state_dir.join(SETS)).filter(|set| ReloadMarker::at(set.clone()).was_reload_interrupted());
     sets.filter_map(|set| SetName::new(set.file_name()?.to_str()?).ok()).collect()
 }

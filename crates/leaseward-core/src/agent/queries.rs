@@ -140,7 +140,7 @@ impl QueryHandler {
     }
 
     fn tree(&mut self, set: SetName, ignore: &StoredIgnore, only: Option<&[String]>, xattrs: bool) -> AgentQueryResult {
-        if let Some(marker) = self.sets.note_of_secrets(&set) {
+        if let Some(marker) = self.sets.secrets_marker(&set) {
             let reason = "are decrypted and would be readable on every voter: publish them from a directory";
             let marker = marker.display();
             return failed(

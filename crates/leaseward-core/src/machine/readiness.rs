@@ -23,7 +23,7 @@ use std::time::Duration;
 use leaseward_os::{spawn, spawn_blocking};
 use leaseward_raft::runtime::background::may_block;
 use leaseward_state::{MachineName, SetName};
-use leaseward_sync::member::{cut_short, had_sets};
+use leaseward_sync::member::{had_sets, interrupted_reloads};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -135,7 +135,7 @@ impl Readiness {
             initialized,
             added,
             assigned_before,
-            out_before: &persisted_missing | &cut_short(&data.join("sync")),
+            out_before: &persisted_missing | &interrupted_reloads(&data.join("sync")),
             persisted_missing,
             ..ReadinessState::default()
         };

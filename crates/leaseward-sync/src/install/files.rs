@@ -326,13 +326,13 @@ impl InPlace {
     /// # Errors
     /// [`Error::NotEnoughSpace`], [`Error::TargetNotOurs`], [`Error::OtherFileSystem`], [`Error::IllegalTree`],
     /// [`Error::Io`].
-    pub fn needs(&self, manifest: &Manifest) -> Result<crate::Needs> {
+    pub fn needs(&self, manifest: &Manifest) -> Result<crate::InstallNeeds> {
         check_with(manifest, self.ignore.links)?;
         if manifest.entry(STAGE).is_some() {
             return Err(Error::illegal(self.target.join(STAGE), "the name is reserved for the staging directory"));
         }
         let root = self.root()?;
-        let mut needs = crate::Needs::default();
+        let mut needs = crate::InstallNeeds::default();
         let mut seen = BTreeSet::new();
         for entry in self.changed(&root, manifest)? {
             needs.space.inodes += 1;
@@ -349,7 +349,7 @@ impl InPlace {
 
     /// Like [`InPlace::needs`], plus the space for the rollback data in `cache`. If the uncompressed data would not
     /// fit, it is compressed to find its real size.
-    pub(crate) fn needs_with_rollback(&self, manifest: &Manifest, cache: &BlobStore) -> Result<crate::Needs> {
+    pub(crate) fn needs_with_rollback(&self, manifest: &Manifest, cache: &BlobStore) -> Result<crate::InstallNeeds> {
         let mut needs = self.needs(manifest)?;
         let root = self.root()?;
         let stage_space = needs.space;

@@ -92,7 +92,7 @@ pub struct Live {
 
 /// The chunks and disk space needed to install a version.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Needs {
+pub struct InstallNeeds {
     /// Chunks that are in no local tree, sorted by digest.
     pub fetch: Vec<Chunk>,
     /// Space for the new tree, in addition to the old one.

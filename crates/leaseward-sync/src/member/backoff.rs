@@ -12,13 +12,13 @@ use crate::limits::{BACKOFF_RESET_AFTER, THROTTLE_BURST, UNDONE_AT_ONCE};
 
 /// The backoff state of a repeated action.
 #[derive(Debug, Default)]
-pub struct Pace {
+pub struct RetryPace {
     /// When the action last ran, and whether it has been found undone since.
     last: Option<(Instant, bool)>,
     undone: u32,
 }
 
-impl Pace {
+impl RetryPace {
     /// Records that the action was performed.
     pub fn done(&mut self) {
         self.last = Some((Instant::now(), false));
@@ -72,7 +72,7 @@ mod tests {
     const LONGEST: Duration = Duration::from_secs(60);
 
     /// Performs the action and undoes it at once. Returns the seconds until it may run again.
-    async fn again(pace: &mut Pace) -> u64 {
+    async fn again(pace: &mut RetryPace) -> u64 {
         pace.done();
         advance(Duration::from_millis(100)).await;
         let mut waited = Duration::from_millis(100);
@@ -85,7 +85,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn backoff_grows_while_undone_and_resets_once_an_action_holds() {
-        let mut pace = Pace::default();
+        let mut pace = RetryPace::default();
         assert_eq!(pace.undone(LONGEST), None, "it was never done");
         let mut waited = Vec::new();
         for _ in 0..14 {

@@ -13,7 +13,7 @@ use crate::fs::location::TargetLocation;
 use crate::fs::owner::Owners;
 use crate::install::files::check_tree;
 use crate::install::takeover;
-use crate::install::tree::{Applied, Applier, Drift, Live, Needs, SetDirs, Source, stale_process};
+use crate::install::tree::{Applied, Applier, Drift, InstallNeeds, Live, SetDirs, Source, stale_process};
 use crate::patterns::Patterns;
 use crate::progress::Progress;
 use crate::{EncodedManifest, InPlace, Scanned};
@@ -138,7 +138,7 @@ impl Disk {
         manifest: &Manifest,
         is_held: &dyn Fn(Digest) -> bool,
         cache: &Cache,
-    ) -> Result<Needs> {
+    ) -> Result<InstallNeeds> {
         let (target, layout) = (self.target(), self.layout());
         let (needs, rules) = match self {
             Self::Tree(disk) => (disk.plan_for(name, manifest, is_held), disk.rules()),

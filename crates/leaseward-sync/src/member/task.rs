@@ -51,7 +51,7 @@ use crate::install::tree::{Live, SetDirs};
 use crate::limits::{
     HELD_FOR, MISSING_CHECK_INTERVAL, RETRY_FIRST, RETRY_LONGEST, UNFINISHED_EDIT_POLL, WATCH_SETTLES,
 };
-use crate::member::backoff::Pace;
+use crate::member::backoff::RetryPace;
 use crate::member::render;
 use crate::member::template::{Facts, RendererProgram};
 use maintenance::is_directory;
@@ -140,7 +140,7 @@ pub(crate) struct TaskState {
     /// The current rejection, and the condition of the version that stays live.
     rejection: RejectionState,
     /// The backoff for repairs that are undone at once.
-    repairs: Pace,
+    repairs: RetryPace,
     /// The `owner` policy at the last attempt.
     owner: Option<String>,
     /// The last `owner` policy that could be resolved, with its IDs.
@@ -162,7 +162,7 @@ pub(crate) struct TaskState {
     /// Whether the previous agent crashed during a drained reload. The machine stays out until a reload ends.
     was_reload_interrupted: bool,
     /// The backoff for drains whose reload fails.
-    failed_drains: Pace,
+    failed_drains: RetryPace,
     /// The drain slot, which makes other machines wait while this one is out.
     drain_slot: Option<Arc<dyn DrainSlot>>,
     /// When the drain began, and the version that it is currently for.
@@ -627,7 +627,7 @@ impl SetTask {
         // A version that only got a new number leaves any drift, so the scan that follows reports its state.
         (self.state.may_have_drifted, self.state.not_repaired) = (!needs_reload, None);
         // This version's reload may not cause the drift that the previous one did.
-        self.state.repairs = Pace::default();
+        self.state.repairs = RetryPace::default();
 
         // The old watch is on the replaced tree. Start the new one before the cleanup, so that no edit is missed.
         let old_watch = self.state.watch.take();

@@ -21,7 +21,7 @@ use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, Command, MachineName, Revision, SetName, State, Term};
 use leaseward_sync::format::{frame, manifest};
-use leaseward_sync::member::backoff::Pace;
+use leaseward_sync::member::backoff::RetryPace;
 use leaseward_sync::patterns::Patterns;
 use leaseward_sync::{SourceKind, SourceTop, digest_of, is_work_file, narrow_modes};
 use tokio::sync::watch;
@@ -228,7 +228,7 @@ pub(crate) async fn run(
     mut leadership: watch::Receiver<Option<Term>>,
 ) {
     // Each backoff belongs to the version adopted last. Any other version resets it.
-    let (mut deferred, mut paces) = (DeferredAdoptions::new(), BTreeMap::<SetName, (u64, Pace)>::new());
+    let (mut deferred, mut paces) = (DeferredAdoptions::new(), BTreeMap::<SetName, (u64, RetryPace)>::new());
     let mut rendered = RenderedSets::new();
 
     loop {
@@ -240,8 +240,10 @@ pub(crate) async fn run(
         drop(state);
 
         if let Some((set, machine, head)) = candidate {
-            let mut pace =
-                paces.remove(&set).filter(|(adopted, _)| *adopted == head).map_or_else(Pace::default, |(_, pace)| pace);
+            let mut pace = paces
+                .remove(&set)
+                .filter(|(adopted, _)| *adopted == head)
+                .map_or_else(RetryPace::default, |(_, pace)| pace);
             if let Some(left) = pace.undone(PAUSE_MAX) {
                 paces.insert(set.clone(), (head, pace));
                 warn!(%set, %machine, ?left, "files drift again after every version; delaying adoption");

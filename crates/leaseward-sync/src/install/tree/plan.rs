@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, Xattrs};
 
-use super::Needs;
+use super::InstallNeeds;
 use super::record::{Record, Stamp};
 use crate::error::{Result, Space};
 use crate::format::delta::plain_bytes;
@@ -71,9 +71,9 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn needs(&self) -> Needs {
+    pub(crate) fn needs(&self) -> InstallNeeds {
         let fetch = self.fetch.iter().map(|(digest, size)| Chunk { digest: *digest, size: *size }).collect();
-        Needs { fetch, space: self.need }
+        InstallNeeds { fetch, space: self.need }
     }
 }
 

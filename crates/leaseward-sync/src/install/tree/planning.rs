@@ -12,7 +12,7 @@ use rustix::fs::Stat;
 use super::plan::{Plan, SourceTree, plan, unchanged_files, unmet};
 use super::preserve::has_published_content;
 use super::slot::{TreeId, root_id};
-use super::{Applier, Names, Needs, drift};
+use super::{Applier, InstallNeeds, Names, drift};
 use crate::error::{Error, Result};
 use crate::format::manifest::check_with;
 use crate::fs::dir::{Dir, Kind, Parents, is_unreachable, kind};
@@ -38,7 +38,7 @@ impl Applier {
     /// # Errors
     /// [`Error::NotEnoughSpace`], [`Error::TargetNotOurs`], [`Error::IllegalTree`], [`Error::TooLarge`],
     /// [`Error::Io`].
-    pub fn needs(&self, manifest: &Manifest) -> Result<Needs> {
+    pub fn needs(&self, manifest: &Manifest) -> Result<InstallNeeds> {
         check_with(manifest, self.ignore.links)?;
         Ok(self.prepare(manifest, &|_| false)?.0.needs())
     }
@@ -50,7 +50,7 @@ impl Applier {
         name: Digest,
         manifest: &Manifest,
         is_held: &dyn Fn(Digest) -> bool,
-    ) -> Result<Needs> {
+    ) -> Result<InstallNeeds> {
         let (plan, source_trees, exists) = match self.prepare(manifest, is_held) {
             // Installing the new version matters more than a fast rollback.
             Err(Error::NotEnoughSpace { need, free, .. })

@@ -22,7 +22,7 @@ use crate::format::tables::DigestMap;
 use crate::limits::{
     BACKOFF_RESET_AFTER, INPUT_FAILURE_GRACE, REPAIR_BACKOFF_MAX, RERENDER_INTERVAL, RESTART_SETTLE_TIME,
 };
-use crate::member::backoff::{Pace, Throttle};
+use crate::member::backoff::{RetryPace, Throttle};
 use crate::member::fetch::AttemptError;
 use crate::member::prepare::PreparedVersion;
 use crate::member::{WantedSet, WantedVersion};
@@ -39,7 +39,7 @@ pub(super) struct RerenderState {
     /// When an unchanged render last led to a scan for drift.
     scanned: Option<Instant>,
     switches: Throttle,
-    restarts: Pace,
+    restarts: RetryPace,
 }
 
 impl SetTask {

@@ -20,7 +20,7 @@ use crate::EncodedManifest;
 use crate::error::{Error, Result};
 use crate::install::tree::{ChunkBytes, Live};
 use crate::limits::ROLLBACK_FETCH_TIMEOUT;
-use crate::member::backoff::Pace;
+use crate::member::backoff::RetryPace;
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{AttemptError, blocking, fetch_now};
@@ -137,7 +137,7 @@ impl SetTask {
                 // Count the failure now. After a long pause, the backoff would take the action to have held.
                 self.state.failed_drains.undone(Duration::ZERO);
             }
-            _ => self.state.failed_drains = Pace::default(),
+            _ => self.state.failed_drains = RetryPace::default(),
         }
 
         // After a failure, only the disk knows which version is live.
