@@ -31,7 +31,7 @@ pub use command::MachineCommand;
 pub use disk::{DiskFault, DiskFaults, ReportDisks};
 pub use drain::{DrainCommand, DrainOutcome, DrainProgress};
 pub use fence::FenceRun;
-pub use fence::query::{Return, awaited_return, fence_run, fence_runs};
+pub use fence::query::{ReturningBoot, awaited_return, fence_run, fence_runs};
 pub use host::HostConflict;
 pub use poll::{MachinePoll, MachineView, NodeHealth, NodeHealthPoll, SetOrder, VersionOrder};
 pub use query::{host_conflicts, unconfirmed_claim};

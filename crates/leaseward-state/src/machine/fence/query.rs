@@ -21,7 +21,7 @@ pub fn fence_runs(state: &State) -> impl Iterator<Item = (&MachineName, &FenceRu
 
 /// A boot of a machine's own host that has asked for a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Return {
+pub struct ReturningBoot {
     /// The entry of its first request.
     pub first: Revision,
     /// The time and entry of its latest.
@@ -30,8 +30,8 @@ pub struct Return {
 
 /// Returns the newest such boot. The cluster refuses it until the session of the boot before has expired.
 #[must_use]
-pub fn awaited_return(state: &State, machine: &MachineName) -> Option<Return> {
+pub fn awaited_return(state: &State, machine: &MachineName) -> Option<ReturningBoot> {
     let record = state.machines.hosts.get(machine)?;
     let claim = record.claims.iter().filter(|claim| !record.is_other_host(claim)).max_by_key(|claim| claim.first)?;
-    Some(Return { first: claim.first, latest: claim.latest })
+    Some(ReturningBoot { first: claim.first, latest: claim.latest })
 }
