@@ -16,5 +16,5 @@ mod serve;
 mod state;
 
 pub(crate) use link::FeederLink;
-pub(crate) use protocol::{Holding, Holdings, ROLE, Release, Setting};
+pub(crate) use protocol::{HeldInstance, HeldInstances, ROLE, Release, Setting};
 pub(crate) use serve::serve;

@@ -105,7 +105,7 @@ impl Record {
 
 /// What the shim needs from the setup.
 #[derive(Default)]
-pub(crate) struct SetUp {
+pub(crate) struct SetupResult {
     /// The cgroup of the server's limits.
     pub(crate) cgroup: Option<PathBuf>,
     pub(crate) unit_run: Option<UnitRun>,
@@ -163,7 +163,7 @@ impl ServerResources {
 
     /// Sets up a server's resources, up to and including `pre_start`. If the call is cancelled, everything that may
     /// exist is recorded.
-    pub(crate) async fn up(&self, until: &DeadlineWatch) -> Result<SetUp, StepFailure> {
+    pub(crate) async fn up(&self, until: &DeadlineWatch) -> Result<SetupResult, StepFailure> {
         self.set_up(until).await.inspect_err(|failure| {
             if let Ok(Some(record)) = self.record() {
                 let _ = self.write(&Record { failed_setup: failure.step, ..record });
@@ -171,10 +171,10 @@ impl ServerResources {
         })
     }
 
-    async fn set_up(&self, until: &DeadlineWatch) -> Result<SetUp, StepFailure> {
+    async fn set_up(&self, until: &DeadlineWatch) -> Result<SetupResult, StepFailure> {
         let mut before = self.record()?;
         if before.is_none() && !has_resources(&self.spec, self.order.unit()) {
-            return Ok(SetUp::default());
+            return Ok(SetupResult::default());
         }
 
         end_unit(before.as_ref()).await?;
@@ -236,7 +236,7 @@ impl ServerResources {
             record.unit_run.clone_from(&unit_run);
             self.write(&record).map_err(StepFailure::launch)?;
         }
-        Ok(SetUp { cgroup, unit_run })
+        Ok(SetupResult { cgroup, unit_run })
     }
 
     async fn prepare_unit(&self) -> Result<Option<UnitRun>, StepFailure> {

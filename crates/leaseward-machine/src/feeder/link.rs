@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use tracing::{error, info, warn};
 
 use super::protocol::{
-    Device, Holdings, ROLE, Reply, Request, Setting, {self},
+    Device, HeldInstances, ROLE, Reply, Request, Setting, {self},
 };
 use crate::limits::{ACK_WAIT, FEEDER_POLL, FEEDER_WAIT};
 use crate::os::stall;
@@ -34,7 +34,7 @@ type PromisedTimeout = Option<Duration>;
 /// Keeps the feeder informed of the machine's instances.
 pub(crate) struct FeederLink {
     /// The instances, and a number that counts their changes.
-    holdings: watch::Sender<(u64, Holdings)>,
+    holdings: watch::Sender<(u64, HeldInstances)>,
     /// The last number that the feeder has answered, and whether an instance may start.
     verdict: watch::Receiver<(u64, Result<(), String>)>,
     is_required: bool,
@@ -47,7 +47,7 @@ impl FeederLink {
         run_dir: PathBuf,
         shim: Program,
         setting: Option<Setting>,
-        holdings: Holdings,
+        holdings: HeldInstances,
         promised: oneshot::Sender<Result<PromisedTimeout, String>>,
     ) -> Self {
         let ((holdings, holdings_rx), (verdict_tx, verdict)) =
@@ -59,7 +59,7 @@ impl FeederLink {
     }
 
     /// Sends the feeder the instances that `current` returns, if there is a feeder and they have changed.
-    pub(crate) fn publish(&self, current: impl FnOnce() -> Holdings) {
+    pub(crate) fn publish(&self, current: impl FnOnce() -> HeldInstances) {
         if self.holdings.is_closed() {
             return;
         }
@@ -103,7 +103,7 @@ struct Connection {
 impl Connection {
     async fn run(
         mut self,
-        mut holdings: watch::Receiver<(u64, Holdings)>,
+        mut holdings: watch::Receiver<(u64, HeldInstances)>,
         verdict: watch::Sender<(u64, Result<(), String>)>,
         promised: oneshot::Sender<Result<PromisedTimeout, String>>,
     ) {
@@ -151,7 +151,7 @@ impl Connection {
         Ok(Some(timeout.max(setting.timeout)))
     }
 
-    async fn request(&mut self, holdings: Holdings) -> Result<Reply, String> {
+    async fn request(&mut self, holdings: HeldInstances) -> Result<Reply, String> {
         let request = Request { setting: self.setting.clone(), holdings };
         // The feeder may have died, or have been about to exit, so the second attempt finds a new one.
         let reply = match self.exchange(&request).await {

@@ -42,21 +42,21 @@ pub(crate) enum Release {
 
 /// An instance of which a process or a resource may exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Holding {
+pub(crate) struct HeldInstance {
     pub(crate) token: FencingToken,
     pub(crate) deadline: BootInstant,
     pub(crate) release: Release,
 }
 
 /// The machine's instances, by the name of their server.
-pub(crate) type Holdings = BTreeMap<String, Holding>;
+pub(crate) type HeldInstances = BTreeMap<String, HeldInstance>;
 
 /// Everything that the supervisor knows. Each request replaces the last.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Request {
     /// `None` if the agent has no watchdog. The instances of earlier agents then stay guarded.
     pub(super) setting: Option<Setting>,
-    pub(super) holdings: Holdings,
+    pub(super) holdings: HeldInstances,
 }
 
 /// A watchdog that is in use, or that will be.

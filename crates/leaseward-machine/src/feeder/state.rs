@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::protocol::{self, Device, Holding, Holdings, Release, Reply, Request, Setting};
+use super::protocol::{self, Device, HeldInstance, HeldInstances, Release, Reply, Request, Setting};
 use crate::files::{self, Files, LiveRecord};
 use crate::limits::{WATCHDOG_GRACE, WATCHDOG_PETS, WATCHDOG_RECHECK};
 use crate::os::clock::BootInstant;
@@ -19,7 +19,7 @@ pub(super) struct Feeder {
     /// The inode of the feeder's socket. While it is unchanged, the run directory has not been wiped.
     socket_inode: Option<u64>,
     setting: Option<Setting>,
-    holdings: Holdings,
+    holdings: HeldInstances,
     armed: Option<Watchdog>,
     /// The result of the last attempt to choose a device.
     device: Result<Device, String>,
@@ -33,7 +33,7 @@ impl Feeder {
             run_dir: run_dir.to_owned(),
             socket_inode: socket_inode(run_dir),
             setting: None,
-            holdings: Holdings::new(),
+            holdings: HeldInstances::new(),
             armed: None,
             device: Err("no watchdog is configured".to_owned()),
             next_keepalive: BootInstant(0),
@@ -148,7 +148,7 @@ impl Feeder {
     }
 
     /// Returns whether the run directory proves that nothing of an instance remains.
-    fn is_released(&self, server: &str, holding: &Holding) -> bool {
+    fn is_released(&self, server: &str, holding: &HeldInstance) -> bool {
         let files = Files::new(&self.run_dir, server);
         let has_exited = match files::read::<LiveRecord>(&files.live()) {
             Ok(live) => live.init.open().is_ok_and(|init| init.is_none_or(|init| init.has_exited())),
@@ -180,7 +180,7 @@ impl Feeder {
     }
 }
 
-fn is_due(holding: &Holding) -> bool {
+fn is_due(holding: &HeldInstance) -> bool {
     BootInstant::now().saturating_since(holding.deadline) > WATCHDOG_GRACE
 }
 

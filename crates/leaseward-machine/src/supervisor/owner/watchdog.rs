@@ -9,7 +9,7 @@ use leaseward_state::server::FenceLevel;
 use tokio::sync::oneshot;
 
 use super::Owner;
-use crate::feeder::{FeederLink, Holding, Holdings, Release, Setting};
+use crate::feeder::{FeederLink, HeldInstance, HeldInstances, Release, Setting};
 use crate::resources;
 use crate::supervisor::entry::{Entry, State};
 
@@ -47,8 +47,9 @@ impl Owner {
         self.feeder.iter().for_each(|feeder| feeder.publish(|| self.holdings()));
     }
 
-    fn holdings(&self) -> Holdings {
-        let holding = |entry: &Entry| Holding { token: entry.token, deadline: entry.deadline, release: release(entry) };
+    fn holdings(&self) -> HeldInstances {
+        let holding =
+            |entry: &Entry| HeldInstance { token: entry.token, deadline: entry.deadline, release: release(entry) };
         self.active_entries().map(|(server, entry)| (server.to_string(), holding(entry))).collect()
     }
 }
