@@ -8,12 +8,22 @@
 //! - The list of encodings is closed. A new setting is a field of a document (`doc.rs`).
 
 mod bad_version;
+mod boot_id;
 mod failure;
 mod hook;
 mod ignore;
 mod kv_error;
+pub(crate) mod options_spelling;
 mod probe;
 mod reply;
+pub(crate) mod server_extension;
+mod server_options;
+mod server_put;
+mod server_record;
+mod server_spec;
+#[cfg(test)]
+mod server_tests;
+mod set_order;
 mod set_spec;
 mod spelling;
 mod status;
@@ -23,18 +33,7 @@ mod stored_as;
 pub(crate) mod withheld;
 
 pub use ignore::StoredIgnore;
+pub use options_spelling::OptionsSpelling;
+pub use server_options::is_reserved_variable;
 pub use spelling::Spelling;
 pub use storable::check_storable;
-mod boot_id;
-pub(crate) mod server_extension;
-mod server_options;
-mod server_put;
-mod server_record;
-mod server_spec;
-#[cfg(test)]
-mod server_tests;
-mod set_order;
-pub(crate) mod spelling;
-
-pub use server_options::is_reserved_variable;
-pub use spelling::OptionsSpelling;

@@ -3,14 +3,14 @@
 //! Invariants:
 //! - An agent that does not understand every option refuses to start the server.
 //! - Default options are not stored, so a spec that uses none has no entry.
-//! - An entry that this release would not write keeps its text (`spelling.rs`).
+//! - An entry that this release would not write keeps its text (`options_spelling.rs`).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::spelling::Spelling;
+use super::options_spelling::Text;
 use crate::doc::is_default;
 use crate::name::ServerName;
 use crate::server::kind::{Reload, ServerKind};
@@ -53,12 +53,12 @@ impl ServerOptions {
 }
 
 /// Takes the options out of a stored environment. Unreadable ones count as the defaults.
-pub(super) fn lift(environment: &mut BTreeMap<String, String>) -> (ServerOptions, Spelling) {
+pub(super) fn lift(environment: &mut BTreeMap<String, String>) -> (ServerOptions, Text) {
     let Some(text) = environment.remove(KEY) else { return Default::default() };
     match ServerOptions::parse(&text) {
-        Some(options) if options.canonical_text().as_ref() == Some(&text) => (options, Spelling::Canonical),
-        Some(options) => (options, Spelling::Other(text.into())),
-        None => (ServerOptions::default(), Spelling::Unreadable(text.into())),
+        Some(options) if options.canonical_text().as_ref() == Some(&text) => (options, Text::Canonical),
+        Some(options) => (options, Text::Other(text.into())),
+        None => (ServerOptions::default(), Text::Unreadable(text.into())),
     }
 }
 
@@ -66,9 +66,9 @@ pub(super) fn lift(environment: &mut BTreeMap<String, String>) -> (ServerOptions
 pub(super) fn lower(spec: &ServerSpec) -> Cow<'_, BTreeMap<String, String>> {
     let options = ServerOptions::of(spec);
     let text = match &spec.spelling.0 {
-        Spelling::Unreadable(text) => Some(text.to_string()),
-        Spelling::Other(text) if ServerOptions::parse(text).as_ref() == Some(&options) => Some(text.to_string()),
-        Spelling::Canonical | Spelling::Other(_) => options.canonical_text(),
+        Text::Unreadable(text) => Some(text.to_string()),
+        Text::Other(text) if ServerOptions::parse(text).as_ref() == Some(&options) => Some(text.to_string()),
+        Text::Canonical | Text::Other(_) => options.canonical_text(),
     };
 
     let mut environment = Cow::Borrowed(&spec.environment);
@@ -92,10 +92,10 @@ impl ServerSpec {
     #[doc(hidden)]
     pub fn check_readable(&self) -> Result<(), String> {
         match self.spelling.0 {
-            Spelling::Unreadable(_) => {
+            Text::Unreadable(_) => {
                 Err("the server spec has options that this release cannot read; upgrade Leaseward".to_owned())
             }
-            Spelling::Canonical | Spelling::Other(_) => Ok(()),
+            Text::Canonical | Text::Other(_) => Ok(()),
         }
     }
 
@@ -112,6 +112,6 @@ impl ServerSpec {
     /// Returns whether the stored options lack this word, and so have it only with JSON escapes, if at all. Voters of
     /// 0.1.2 search the stored text for an OCF agent's name, and all voters must decide alike.
     pub(crate) fn is_misspelled(&self, word: &str) -> bool {
-        matches!(&self.spelling.0, Spelling::Other(text) if !text.contains(word))
+        matches!(&self.spelling.0, Text::Other(text) if !text.contains(word))
     }
 }

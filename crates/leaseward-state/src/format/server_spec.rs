@@ -17,14 +17,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::options_spelling::OptionsSpelling;
 use super::server_extension::ServerExtension;
 use super::server_options::{self, ServerOptions};
-use super::spelling::OptionsSpelling;
 use crate::name::{MachineName, ServerName};
 use crate::server::FenceLevel;
+use crate::server::hook::Hook;
 use crate::server::spec::{
-    Failback, FloatingAddress, HealthCheck, Hook, HookStep, ManagerKind, Mount, ResourceLimits, RestartPolicy,
-    ServerSpec,
+    Failback, FloatingAddress, HealthCheck, HookStep, ManagerKind, Mount, ResourceLimits, RestartPolicy, ServerSpec,
 };
 
 /// Defines the layout from the fields that are stored as they are, before and after the environment.

@@ -160,6 +160,12 @@ fn unreadable_options_are_refused_even_after_a_change() {
 }
 
 #[test]
+fn a_variable_cannot_pose_as_the_options() {
+    let spec = ServerSpec { environment: [(KEY.into(), "{}".into())].into(), ..ServerSpec::new(["true"]) };
+    assert!(spec.check_storable().is_err() && with_entry("{}").check_storable().is_ok());
+}
+
+#[test]
 fn only_the_settings_of_the_process_need_a_restart() {
     let plain = ServerSpec::new(["true"]);
     assert!(plain.runs_alike(&ServerSpec { with: "db".parse().ok(), preemptible: true, ..plain.clone() }));

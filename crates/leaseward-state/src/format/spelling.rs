@@ -1,16 +1,19 @@
-//! What a live server spec keeps of its stored form, beyond the settings.
+//! Keeps the words of a stored list that a live type would write differently.
 
-/// How the options of a server spec were spelled in its stored form. Only `format` looks inside.
+/// How a value was stored, if that is not the usual way: a signal as `hup`, say, or a marker in the middle of a list.
+///
+/// It holds no setting, so leave it at its default. It only lets a stored value keep its bytes, and is disregarded once
+/// it no longer reads as the value's fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct OptionsSpelling(pub(super) Spelling);
+pub struct Spelling(Option<Vec<String>>);
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) enum Spelling {
-    /// As this release writes them.
-    #[default]
-    Canonical,
-    /// Another text for the same options. It is stored again unless they change.
-    Other(Box<str>),
-    /// A text that is malformed, or comes from a later release. It is always stored again.
-    Unreadable(Box<str>),
+impl Spelling {
+    pub(super) fn of(stored: Vec<String>, usual: &[String]) -> Self {
+        Self((stored != usual).then_some(stored))
+    }
+
+    /// Returns the stored words, if they were unusual and are still current.
+    pub(super) fn words(&self, is_current: impl FnOnce(&[String]) -> bool) -> Option<Vec<String>> {
+        self.0.clone().filter(|words| is_current(words))
+    }
 }

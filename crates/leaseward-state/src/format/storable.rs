@@ -4,6 +4,7 @@
 
 use super::hook::HookOf;
 use super::probe;
+use super::server_options::is_reserved_variable;
 use crate::command::Command;
 use crate::server::ServerSpec;
 
@@ -29,6 +30,9 @@ impl ServerSpec {
     /// # Errors
     /// The key that cannot be stored, and the fix.
     pub fn check_storable(&self) -> Result<(), String> {
+        if self.environment.keys().any(|name| is_reserved_variable(name)) {
+            return Err("a name in `env` must not contain `=`".into());
+        }
         for (step, hook) in &self.hooks {
             HookOf::Server.check(&format!("hooks.{}", step.name()), hook)?;
         }

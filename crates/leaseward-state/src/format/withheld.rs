@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::spelling::Spelling;
+use super::options_spelling::Text;
 use crate::config::spec::SetSpec;
 use crate::name::{ServerName, ServiceName, SetName, TimerName};
 use crate::server::{Hook, ServerSpec};
@@ -33,7 +33,7 @@ impl OrderedSpec<'_> {
             Self::Server(_, spec) => {
                 spec.command = command;
                 // Unreadable options fail the start before any mount or address is set up.
-                spec.spelling.0 = Spelling::Unreadable("".into());
+                spec.spelling.0 = Text::Unreadable("".into());
                 *spec = spec.without_extension();
             }
             Self::Service(_, spec) => Arc::make_mut(spec).activate = command,

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::FenceLevel;
 use super::hook::Hook;
-use super::kind::{Reload, ServerKind};
+use super::kind::{CheckContext, Reload, ServerKind};
 use super::signal::SignalName;
-use crate::format::spelling::OptionsSpelling;
+use crate::format::options_spelling::OptionsSpelling;
 use crate::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use crate::name::{MachineName, ServerName, ServiceName};
 use crate::standby::spec::StandbyCheck;
