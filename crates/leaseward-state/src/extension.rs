@@ -5,7 +5,7 @@
 //!
 //! Invariant: a command without an extension cannot replace a spec that has one, so an old client drops no setting.
 //!
-//! `extended.rs` carries extensions to the agents.
+//! `format/orders.rs` carries extensions to the agents.
 
 use serde::{Deserialize, Serialize};
 

@@ -99,7 +99,7 @@ fn unprobed_address_is_stored_only_if_the_server_has_it() {
 
 #[test]
 fn only_specs_with_added_settings_are_withheld_from_an_old_agent() {
-    use crate::extended::{Extended, Orders};
+    use crate::format::orders::{Extended, Orders};
     use crate::machine::{MachinePoll, MachineView, SetOrder};
     use crate::order::{Action, Order, OrderedSpec};
     use crate::poll::Respond;

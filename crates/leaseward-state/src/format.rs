@@ -14,6 +14,7 @@ mod hook;
 mod ignore;
 mod kv_error;
 pub(crate) mod options_spelling;
+pub mod orders;
 mod probe;
 mod reply;
 pub(crate) mod server_extension;

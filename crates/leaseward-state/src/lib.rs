@@ -23,7 +23,6 @@ pub mod config;
 pub mod diff;
 pub mod doc;
 pub mod event;
-pub mod extended;
 pub mod extension;
 #[cfg(test)]
 mod extension_tests;

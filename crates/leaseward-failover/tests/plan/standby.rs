@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use leaseward_failover::placement::move_objection;
 use leaseward_failover::predict::{predict, predict_deaths};
-use leaseward_state::extended::Orders;
+use leaseward_state::format::orders::Orders;
 use leaseward_state::machine::MachinePoll;
 use leaseward_state::poll::Respond;
 use leaseward_state::server::{Failback, ManagerKind, ServerSpec, Wanted};

@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use leaseward_failover::predict::{predict, predict_deaths};
 use leaseward_failover::{InstancePlanner, default_deadline};
-use leaseward_state::extended::Orders;
+use leaseward_state::format::orders::Orders;
 use leaseward_state::machine::MachinePoll;
 use leaseward_state::order::Action;
 use leaseward_state::poll::Respond;

@@ -12,7 +12,7 @@ use crate::config::rollout::WantedSet;
 use crate::config::spec::SetSpec;
 use crate::config::{Digest, Version};
 use crate::doc::to_cbor;
-use crate::extended::{Extended, Orders};
+use crate::format::orders::{Extended, Orders};
 use crate::format::withheld::OrderedSpec;
 use crate::name::{MachineName, SetName};
 use crate::notify::problem::Problem;

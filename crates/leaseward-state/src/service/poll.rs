@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ServiceOrder;
 use crate::audit::Principal;
-use crate::extended::{Extended, Orders};
+use crate::format::orders::{Extended, Orders};
 use crate::format::withheld::OrderedSpec;
 use crate::name::{MachineName, ServiceName};
 use crate::poll::{Poll, Respond};

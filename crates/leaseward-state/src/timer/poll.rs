@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Run, StoppedRuns};
 use crate::audit::Principal;
-use crate::extended::{Extended, Orders};
+use crate::format::orders::{Extended, Orders};
 use crate::format::withheld::OrderedSpec;
 use crate::name::TimerName;
 use crate::poll::{Poll, Respond, Topic};

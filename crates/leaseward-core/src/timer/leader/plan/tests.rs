@@ -4,8 +4,8 @@ use std::assert_matches;
 
 use leaseward_state::audit::Principal;
 use leaseward_state::command::OpenMachine;
-use leaseward_state::extended::Orders;
 use leaseward_state::feature::{FEATURE_LEVEL, SAFE_DEFAULTS};
+use leaseward_state::format::orders::Orders;
 use leaseward_state::lease::LeaseState;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::notify::{NotifyCommand, ReceiverSpec};
