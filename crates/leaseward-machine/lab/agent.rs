@@ -67,7 +67,7 @@ pub(crate) fn run_guarded(command: &[&str]) -> ExitCode {
     run(async {
         let mut order = guard_order(command, BootInstant::now() + WAIT_MAX);
         order.environment.push(("GREETING".into(), "hello".into()));
-        let guarded = Guarded::spawn(order).await.expect("spawn");
+        let guarded = Guarded::spawn(order, false, 0).await.expect("spawn");
         code = match guarded.wait().await.expect("wait").exit {
             Exit::Code(code) => u8::try_from(code).unwrap_or(u8::MAX),
             other => panic!("{other}"),
@@ -90,7 +90,7 @@ pub(crate) fn guard(dir: &str, ttl_ms: &str) {
         let deadline = BootInstant::now() + ttl;
         // The test may kill this process after `ready`, before the first extension.
         record_deadline(deadline);
-        let guarded = Guarded::spawn(guard_order(&command, deadline)).await.expect("spawn");
+        let guarded = Guarded::spawn(guard_order(&command, deadline), false, 0).await.expect("spawn");
         println!("ready");
         let mut ticks = interval(ttl / 5);
         loop {

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - The command's process tree is dead shortly after its deadline, whatever happens to the caller.
-//!   [`Guarded::spawn_unfenced`] gives up this guarantee.
+//!   An unfenced command gives up this guarantee.
 //! - The command is asked to stop as soon as the caller disconnects.
 //! - The command inherits the caller's terminal, environment, working directory and inheritable descriptors.
 //!
@@ -68,25 +68,18 @@ pub struct Guarded {
 
 impl Guarded {
     /// Starts a command with the caller's standard input, output and error, and returns once it runs. Its deadline is
-    /// armed first.
+    /// armed first. Processes that outlive the command get `stop_grace_ms` between SIGTERM and SIGKILL.
     ///
-    /// # Errors
-    /// [`Error::DeadlinePassed`], or [`Error::Launch`] with the reason. Any process that was started is killed.
-    pub async fn spawn(order: GuardOrder) -> Result<Self> {
-        Self::start(order, false, None, 0).await.map_err(|failure| failure.error)
-    }
-
-    /// As [`Self::spawn`], at fence level F0, for machines that forbid namespaces. An ordinary process kills the
+    /// `unfenced` selects fence level F0, for machines that forbid namespaces. An ordinary process then kills the
     /// command at its deadline, so the command can outlive its lease if that process is starved or killed.
     ///
     /// # Errors
-    /// As [`Self::spawn`].
-    pub async fn spawn_unfenced(order: GuardOrder) -> Result<Self> {
-        Self::start(order, true, None, 0).await.map_err(|failure| failure.error)
+    /// [`Error::DeadlinePassed`], or [`Error::Launch`] with the reason. Any process that was started is killed.
+    pub async fn spawn(order: GuardOrder, unfenced: bool, stop_grace_ms: u64) -> Result<Self, SpawnError> {
+        Self::start(order, unfenced, None, stop_grace_ms).await
     }
 
-    /// `stop_grace_ms` is the grace period of the processes that outlive the command. With `job`, that work runs
-    /// instead of the order's command.
+    /// As [`Self::spawn`]. With `job`, that work runs instead of the order's command.
     pub(crate) async fn start(
         order: GuardOrder,
         unfenced: bool,
@@ -179,7 +172,8 @@ impl Guarded {
         self.link.request(Request::Stop { token: self.status.token, grace_ms }).await.map(drop)
     }
 
-    pub(crate) async fn has_exited(&self) -> bool {
+    /// Returns whether the command's main process is known to have exited. Its other processes may still run.
+    pub async fn has_exited(&self) -> bool {
         matches!(self.link.request(Request::Status).await, Ok(Reply::Status(status)) if status.has_exited)
     }
 

@@ -44,7 +44,6 @@ use crate::shim::{DEFAULT_PATH, launch};
 use guard::Guard;
 use time::HookDeadline;
 
-pub use fence::{kill_fence_leftovers, run_fence_until};
 pub use outcome::HookOutcome;
 
 pub(crate) use guard::{HOOK_GUARD_ROLE, serve as guard};

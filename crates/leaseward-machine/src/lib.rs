@@ -33,9 +33,10 @@ pub mod error;
 mod feeder;
 pub mod fence;
 mod files;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 pub mod guarded;
 pub mod hook;
-pub mod internal;
 mod job;
 pub mod limits;
 pub mod os;
@@ -46,15 +47,26 @@ mod spawn_error;
 pub mod supervisor;
 mod unit;
 
+pub use doctor::attack::unit::attack_units;
+pub use doctor::unit::check_unit;
 pub use error::Error;
-pub use files::live_shims;
+pub use files::{DURABLE_LINK, JOBS_DIR, live_shims};
 pub use guarded::{GuardOrder, Guarded};
 pub use hook::HookOutcome;
+pub use job::{Job, JobExit};
 pub use os::clock::{BootInstant, boot_id};
+pub use os::disk::disk_faults;
+pub use piped::run_piped;
+pub use resources::mount::stray::MountScanner;
 pub use shim::context::{Exec, ExecFailure, ExecOutput};
+pub use spawn_error::SpawnError;
+pub use supervisor::owner::held_mounts::HeldMounts;
 pub use supervisor::{
     Adopted, StartOrder, StopMode, Supervisor, SupervisorConfig, SupervisorEvent, SupervisorEventKind, logs,
 };
+pub use unit::guard::UnitGuards;
+pub use unit::inspect::{UnitInspection, inspect_unit};
+pub use unit::setup::{UnitSetup, inspect_setup};
 
 /// The result of this crate's operations.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -1,4 +1,4 @@
-//! Why a guarded command did not start, with the detail for which the released [`Error::Launch`] has no field.
+//! Why a guarded command did not start, with the detail that selects the exit status of `leaseward run`.
 
 use std::io::ErrorKind;
 

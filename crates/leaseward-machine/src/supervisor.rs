@@ -35,19 +35,22 @@ use leaseward_state::Failure;
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{Certificate, Connection, Exit, HookStep, IdleCause, ServerSpec, StuckStep};
 use leaseward_state::token::FencingToken;
+use leaseward_state::unit::UnitOrders;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use self::owner::held_mounts::HeldMounts;
+use crate::Result;
 use crate::address::Addresses;
 use crate::error::{Error, io_error};
+use crate::files::{self, CauseRecord, Files};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::{
     COMMANDS_WAITING_MAX, EVENTS_WAITING_MAX, LOG_TAIL_BYTES_MAX, STUCK_CHECK_INTERVAL, STUCK_TIMEOUT,
 };
 use crate::os::clock::BootInstant;
 pub use crate::shim::context::{Exec, ExecOutput};
-use crate::{Result, files};
+use crate::unit::guard::UnitGuards;
 use owner::{Command, ExtendTarget, Owner};
 
 /// Where and how this machine runs servers.
@@ -272,9 +275,9 @@ pub struct Supervisor {
     pub(crate) config: Arc<SupervisorConfig>,
     addresses: Addresses,
     leftovers: watch::Receiver<BTreeMap<PathBuf, String>>,
-    pub(crate) tolerated: watch::Receiver<BTreeSet<ServerName>>,
-    pub(crate) inherited: watch::Sender<health::unit::Inherited>,
-    pub(crate) held_mounts: watch::Receiver<BTreeMap<ServerName, HeldMounts>>,
+    tolerated: watch::Receiver<BTreeSet<ServerName>>,
+    inherited: watch::Sender<health::unit::Inherited>,
+    held_mounts: watch::Receiver<BTreeMap<ServerName, HeldMounts>>,
 }
 
 impl Supervisor {
@@ -329,6 +332,17 @@ impl Supervisor {
         self.addresses.set_prefixes(specs.iter().flat_map(|spec| spec.prefixes.clone()).collect());
     }
 
+    /// Returns the guards of this machine's units.
+    #[must_use]
+    pub fn unit_guards(&self) -> UnitGuards {
+        UnitGuards::new(&self.config.run_dir)
+    }
+
+    /// Records which timeouts the servers in these orders leave to their units.
+    pub fn inherit_timeouts(&self, orders: &UnitOrders) {
+        self.inherited.send_replace(orders.servers.iter().map(|(unit, it)| (unit.clone(), it.inherited)).collect());
+    }
+
     /// Puts this machine's servers under a watchdog: a device or [`crate::os::watchdog::AUTO`], and its timeout. The
     /// watchdog resets the machine if a server is not released after its deadline, even if the caller has exited.
     ///
@@ -363,7 +377,11 @@ impl Supervisor {
         self.start_as(order, None).await
     }
 
-    pub(crate) async fn start_as(&self, order: StartOrder, unit: Option<String>) -> Result<Started> {
+    /// As [`Self::start`]. With `unit`, the server is that systemd unit, and its spec has no command.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_as(&self, order: StartOrder, unit: Option<String>) -> Result<Started> {
         let (order, writing) = self.request(|reply| Command::Admit(Box::new(order), reply)).await??;
         writing.done().await?;
         // The order is checked again, because its token may have been retired meanwhile.
@@ -486,7 +504,21 @@ impl Supervisor {
         self.request(Command::AllStuck).await.unwrap_or_default()
     }
 
-    pub(crate) async fn pass_mounts(&self, server: ServerName, token: FencingToken, successor: Option<FencingToken>) {
+    /// Watches the instances of which only mounts remain, unless the cluster has refused to pass those on.
+    #[must_use]
+    pub fn held_mounts(&self) -> watch::Receiver<BTreeMap<ServerName, HeldMounts>> {
+        self.held_mounts.clone()
+    }
+
+    /// Returns whether what remains of a server is no mount, but a volume under another server's mount. Blocks briefly.
+    #[must_use]
+    pub fn is_held_volume(&self, server: &ServerName) -> bool {
+        let record = crate::resources::record(&Files::new(&self.config.run_dir, server.as_str()));
+        record.is_ok_and(|record| record.is_some_and(|record| !record.has_only_mounts()))
+    }
+
+    /// Gives the mounts of an instance to the one under `successor`. With `None`, no later instance may use them.
+    pub async fn pass_mounts(&self, server: ServerName, token: FencingToken, successor: Option<FencingToken>) {
         let _ = self.commands.send(Command::PassMounts(server, token, successor)).await;
     }
 
@@ -502,6 +534,19 @@ impl Supervisor {
     /// [`Error::Closed`].
     pub async fn hold(&self, servers: BTreeSet<ServerName>) -> Result<()> {
         self.request(|reply| Command::Hold { servers, reply }).await
+    }
+
+    /// Returns whether a server's latest [`SupervisorEventKind::Unhealthy`] was for a miss that its spec allows.
+    #[must_use]
+    pub fn is_miss_tolerated(&self, server: &ServerName) -> bool {
+        self.tolerated.borrow().contains(server)
+    }
+
+    /// Returns whether a server's last run, which had this exit, was ended by its lease's deadline.
+    #[must_use]
+    pub fn ran_out_of_lease(&self, server: &ServerName, exit: Exit) -> bool {
+        let cause = Files::new(&self.config.run_dir, server.as_str()).cause();
+        exit == Exit::Unseen || files::read(&cause).is_ok_and(|record: CauseRecord| record.why == files::UNRENEWED)
     }
 
     /// Returns every known server, sorted by name, including those that have exited.

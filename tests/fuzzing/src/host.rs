@@ -4,7 +4,7 @@ use leaseward_cli::fuzzing::route_table;
 use leaseward_core::internal::fuzzing::{
     readiness_text, {self as ssh},
 };
-use leaseward_machine::internal::fuzzing as machine;
+use leaseward_machine::fuzzing as machine;
 use leaseward_raft_proto::net::socket_owner;
 use leaseward_state::service::Position;
 

@@ -12,10 +12,9 @@ use std::time::Duration;
 
 use leaseward::{FencingToken, ServerName};
 use leaseward_core::internal::Supervise;
-use leaseward_machine::internal::HeldMounts;
 use leaseward_machine::limits::STUCK_TIMEOUT;
 use leaseward_machine::supervisor::{Phase, ServerReport};
-use leaseward_machine::{Adopted, BootInstant, Error, StartOrder, StopMode, SupervisorEvent};
+use leaseward_machine::{Adopted, BootInstant, Error, HeldMounts, StartOrder, StopMode, SupervisorEvent};
 use leaseward_raft::runtime::clock::{ClockKind, read};
 use leaseward_raft::runtime::random::between;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};

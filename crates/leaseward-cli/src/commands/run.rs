@@ -14,8 +14,7 @@ use std::time::Duration;
 
 use leaseward::{Cluster, Error, Lease, LeaseName, LeaseRequest};
 use leaseward_core::internal::RestartBackoff;
-use leaseward_machine::internal::{SpawnError, spawn_guarded};
-use leaseward_machine::{BootInstant, GuardOrder, Guarded, fence};
+use leaseward_machine::{BootInstant, GuardOrder, Guarded, SpawnError, fence};
 use leaseward_state::Code;
 use leaseward_state::server::{Certificate, Exit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -172,7 +171,7 @@ async fn run_term(
     progress!("leaseward: acquired {}, token {}", lease.name(), lease.token());
     let order = guard_order(&lease, command);
     let (deadline, grace_ms) = (order.deadline, u64::try_from(budget.as_millis()).unwrap_or(u64::MAX));
-    let guarded = match spawn_guarded(order, unfenced, grace_ms).await {
+    let guarded = match Guarded::spawn(order, unfenced, grace_ms).await {
         Ok(guarded) => guarded,
         Err(SpawnError { error, exec, .. }) => {
             lease.release().await.ok();

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use leaseward_machine::internal::DURABLE_LINK;
+use leaseward_machine::DURABLE_LINK;
 use leaseward_raft::runtime::private::{reclaim_lock, restrict_dir};
 use leaseward_state::Code;
 

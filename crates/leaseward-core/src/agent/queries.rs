@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_machine::internal::{inspect_setup, inspect_unit};
+use leaseward_machine::{inspect_setup, inspect_unit};
 use leaseward_os::{TaskSet, spawn_blocking};
 use leaseward_raft::limits::{AGENT_QUERY_POLL, SERVER_LOG_BYTES_MAX};
 use leaseward_raft::net::connection::Connection;

@@ -10,7 +10,7 @@ mod format;
 
 use std::time::Duration;
 
-use leaseward_machine::internal::run_piped;
+use leaseward_machine::run_piped;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::UnixMillis;
 use leaseward_state::notify::{Delivery, EventKind};

@@ -13,8 +13,7 @@ use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{
     LeaderClock, {self},
 };
-use leaseward_machine::hook::fence::FenceTarget;
-use leaseward_machine::internal::{kill_fence_leftovers, run_fence_until};
+use leaseward_machine::hook::fence::{FenceTarget, kill_fence_leftovers, run_fence_until};
 use leaseward_os::spawn;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_state::order::Order;

@@ -10,7 +10,7 @@ const NAME: &str = "unit";
 
 /// Checks that the unit can run here, inside the fence. Blocks while systemd does not respond.
 #[must_use]
-pub fn check(unit: &str, spec: &ServerSpec, inherited: InheritedTimeouts) -> Vec<Finding> {
+pub fn check_unit(unit: &str, spec: &ServerSpec, inherited: InheritedTimeouts) -> Vec<Finding> {
     let inspection = inspect_unit(unit);
     let mut findings = vec![match &inspection.fault {
         Some(fault) => finding(State::Failed, fault),

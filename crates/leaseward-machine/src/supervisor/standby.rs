@@ -28,15 +28,11 @@ impl Drop for Cancel {
 }
 
 impl Supervisor {
-    /// Runs a standby check once. Cancel safe.
+    /// Runs a standby or preference check once. Cancel safe.
     ///
     /// # Errors
     /// Why the check failed, with the end of its output.
-    pub async fn check_standby(&self, order: &StandbyOrder) -> Result<(), Failure> {
-        self.run_check(CheckKind::Standby, order).await
-    }
-
-    pub(crate) async fn run_check(&self, kind: CheckKind, order: &StandbyOrder) -> Result<(), Failure> {
+    pub async fn run_check(&self, kind: CheckKind, order: &StandbyOrder) -> Result<(), Failure> {
         let StandbyOrder { server, check, .. } = order;
         let mut environment = order.variables.clone();
         environment.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());

@@ -4,8 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_machine::internal::Job;
-use leaseward_machine::{BootInstant, GuardOrder, fence};
+use leaseward_machine::{BootInstant, GuardOrder, Job, fence};
 use leaseward_state::timer::{Schedule, TimerSpec};
 use leaseward_state::{FencingToken, LeaseName};
 use leaseward_test_support::left_out;

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::process::{Command, Stdio};
 
-use leaseward_machine::internal::MountScanner;
+use leaseward_machine::MountScanner;
 use leaseward_state::Revision;
 use leaseward_state::unit::{MountOrder, MountStatus};
 use leaseward_test_support::wait::block_until;

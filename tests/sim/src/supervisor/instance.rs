@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use leaseward::ServerName;
 use leaseward_core::internal::Supervise;
-use leaseward_machine::internal::HeldMounts;
 use leaseward_machine::supervisor::Phase;
-use leaseward_machine::{Error, StartOrder, SupervisorEvent, SupervisorEventKind};
+use leaseward_machine::{Error, HeldMounts, StartOrder, SupervisorEvent, SupervisorEventKind};
 use leaseward_raft::runtime::random::between;
 use leaseward_state::server::{Certificate, Exit, HookStep, StuckStep};
 use tokio::time::{Instant, sleep, timeout};

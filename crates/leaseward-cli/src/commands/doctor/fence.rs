@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use leaseward_machine::attack_units;
 use leaseward_machine::doctor::attack::{
     Arena, Attack, Cell, Fault, MATRIX, PACKETS, SUSPENDED, Trial, Verdict, suspend, {self},
 };
 use leaseward_machine::doctor::checkup;
-use leaseward_machine::internal::attack_units;
 use leaseward_machine::limits::ATTACK_SERVERS_MAX;
 use leaseward_machine::os::watchdog;
 use leaseward_os::{spawn, spawn_blocking};

@@ -9,9 +9,9 @@ use leaseward_http::model::{
     ConfigSetList, KeyPolicy, KvStatus, LabelReport, LayoutMode, MachineList, Policy, Problem, ServerFile, ServerList,
     SetHookFile, SetPolicy, StatusReport,
 };
+use leaseward_machine::check_unit;
 use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_machine::doctor::{directory, host, program, server};
-use leaseward_machine::internal::check_unit;
 use leaseward_state::Code;
 use leaseward_state::server::{FenceLevel, HookStep, InheritedTimeouts, ServerSpec};
 use leaseward_state::text::HIDDEN;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_machine::internal::disk_faults;
+use leaseward_machine::disk_faults;
 use leaseward_os::spawn_blocking;
 use leaseward_state::machine::{DiskFaults, ReportDisks};
 use leaseward_state::{Command, MachineName, SessionId};

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_machine::Supervisor;
-use leaseward_machine::internal::run_check;
 use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::standby::{CheckKind, PreferencePoll, ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
@@ -85,7 +84,7 @@ async fn check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder, p
     let mut verdict = Verdict { passed: order.passed, contradictions: 0 };
     loop {
         let before = verdict.passed;
-        let result = run_check(supervisor, kind, order).await;
+        let result = supervisor.run_check(kind, order).await;
         // The first confirmed result is published, and after that only a change of the verdict.
         if verdict.count(result.is_ok(), &order.check) && (before != verdict.passed || publish.borrow().is_none()) {
             match &result {

@@ -4,11 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use leaseward_machine::internal::{
-    HeldMounts, {self},
-};
 use leaseward_machine::supervisor::ServerReport;
-use leaseward_machine::{BootInstant, Error, StartOrder, StopMode, Supervisor};
+use leaseward_machine::{BootInstant, Error, HeldMounts, StartOrder, StopMode, Supervisor};
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::{Failure, FencingToken, ServerName};
 use tokio::sync::watch;
@@ -106,7 +103,7 @@ impl Supervise for Supervisor {
     }
 
     async fn start(&self, order: StartOrder, unit: Option<String>) -> Result<(), Error> {
-        internal::start_server(self, order, unit).await.map(drop)
+        self.start_as(order, unit).await.map(drop)
     }
 
     async fn stop(&self, server: &ServerName, token: FencingToken, mode: StopMode) -> Result<Certificate, Error> {
@@ -147,15 +144,15 @@ impl Supervise for Supervisor {
     }
 
     fn held_mounts(&self) -> watch::Receiver<BTreeMap<ServerName, HeldMounts>> {
-        internal::held_mounts(self)
+        self.held_mounts()
     }
 
     fn is_held_volume(&self, server: &ServerName) -> bool {
-        internal::is_held_volume(self, server)
+        self.is_held_volume(server)
     }
 
     async fn pass_mounts(&self, server: ServerName, token: FencingToken, successor: Option<FencingToken>) {
-        internal::pass_mounts(self, server, token, successor).await;
+        self.pass_mounts(server, token, successor).await;
     }
 
     async fn revise(&self, server: &ServerName, token: FencingToken, spec: ServerSpec) {
@@ -196,10 +193,10 @@ impl Supervise for Supervisor {
     }
 
     fn is_miss_tolerated(&self, server: &ServerName) -> bool {
-        internal::is_miss_tolerated(self, server)
+        self.is_miss_tolerated(server)
     }
 
     fn ran_out_of_lease(&self, server: &ServerName, exit: Exit) -> bool {
-        internal::ran_out_of_lease(self, server, exit)
+        self.ran_out_of_lease(server, exit)
     }
 }

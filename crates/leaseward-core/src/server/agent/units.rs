@@ -8,8 +8,7 @@
 
 use std::time::Duration;
 
-use leaseward_machine::Supervisor;
-use leaseward_machine::internal::{MountScanner, UnitGuards, inherit_timeouts, unit_guards};
+use leaseward_machine::{MountScanner, Supervisor, UnitGuards};
 use leaseward_os::spawn_blocking;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::Command;
@@ -42,7 +41,7 @@ pub(super) async fn follow(
     let (publish, orders) = watch::channel(None);
     let fetch = async {
         while let Some(new) = polls.next(UnitsPoll(reporter.machine.clone())).await {
-            inherit_timeouts(&supervisor, &new);
+            supervisor.inherit_timeouts(&new);
             publish.send_if_modified(|old| old.replace(new) != *old);
         }
     };
@@ -50,7 +49,7 @@ pub(super) async fn follow(
     // The checks run separately, so that a stuck systemd hides no mount, and a hung disk hides no unit.
     tokio::join!(
         fetch,
-        check_units(&reporter, unit_guards(&supervisor), orders.clone()),
+        check_units(&reporter, supervisor.unit_guards(), orders.clone()),
         check_mounts(&reporter, orders)
     );
 }

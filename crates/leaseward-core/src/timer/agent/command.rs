@@ -6,8 +6,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use leaseward_machine::internal::{Job, JobExit, has_exited};
-use leaseward_machine::{BootInstant, GuardOrder, Guarded};
+use leaseward_machine::{BootInstant, GuardOrder, Guarded, Job, JobExit};
 use leaseward_os::{Account, spawn_blocking};
 use leaseward_state::server::{Exit, FenceLevel};
 use leaseward_state::timer::{AttemptResult, Outcome};
@@ -136,7 +135,7 @@ async fn supervise(
     let stop = async {
         let reason = assignment.must_stop(BootInstant::now().saturating_since(started)).await;
         // If only background processes remain, the command's own result stands.
-        stopped = (!has_exited(command).await).then_some(reason);
+        stopped = (!command.has_exited().await).then_some(reason);
         if command.stop(Duration::from_millis(assignment.run.spec.stop_grace_ms)).await.is_ok() {
             assignment.stopping.cancelled().await;
             sleep(STOP_TIMEOUT).await;

@@ -10,8 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
-use leaseward_machine::boot_id;
-use leaseward_machine::internal::{JOBS_DIR, Job};
+use leaseward_machine::{JOBS_DIR, Job, boot_id};
 use leaseward_os::{Durability, Replacement, spawn_blocking};
 use leaseward_state::{FencingToken, SessionId, TimerName};
 use serde::{Deserialize, Serialize};

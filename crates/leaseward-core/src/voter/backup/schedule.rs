@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_machine::internal::run_piped;
+use leaseward_machine::run_piped;
 use leaseward_os::Backoff;
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::background::detached;
