@@ -5,7 +5,6 @@ use std::assert_matches;
 use crate::config::SetExtension;
 use crate::doc::{Doc, Document};
 use crate::extension::Extension;
-use crate::feature::FEATURE_LEVEL;
 use crate::format::server_extension::ServerExtension;
 use crate::record::RecordKey;
 use crate::server::{Announce, FloatingAddress, ServerSpec};
@@ -115,7 +114,13 @@ fn only_specs_with_added_settings_are_withheld_from_an_old_agent() {
     for name in ["a", "b"] {
         let action = Action::Run { version: 1, spec: ServerSpec::new(["true"]).into(), paused: false, clients: vec![] };
         view.orders.push(Order { server: name.parse().unwrap(), token: crate::FencingToken(1), action });
-        let set = SetOrder { live: None, staged: None, attempt: 0, spec: std::sync::Arc::default() };
+        let set = SetOrder {
+            live: None,
+            staged: None,
+            attempt: 0,
+            labels: Default::default(),
+            spec: std::sync::Arc::default(),
+        };
         view.sets.insert(name.parse().unwrap(), set);
     }
     let response = MachinePoll::decode(&crate::doc::to_cbor(&Extended::new(state, view.clone()))).unwrap();

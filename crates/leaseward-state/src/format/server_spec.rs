@@ -21,11 +21,10 @@ use super::options_spelling::OptionsSpelling;
 use super::server_extension::ServerExtension;
 use super::server_options::{self, ServerOptions};
 use crate::name::{MachineName, ServerName};
-use crate::server::FenceLevel;
-use crate::server::hook::Hook;
 use crate::server::spec::{
     Failback, FloatingAddress, HealthCheck, HookStep, ManagerKind, Mount, ResourceLimits, RestartPolicy, ServerSpec,
 };
+use crate::server::{FenceLevel, Hook};
 
 /// Defines the layout from the fields that are stored as they are, before and after the environment.
 macro_rules! layout {
