@@ -374,18 +374,10 @@ impl Supervisor {
     /// [`Error::DeadlinePassed`], [`Error::BadOrder`]. [`Error::Launch`] if the program could not be executed, and
     /// [`Error::Hook`] if an earlier step failed; after these two, no process or resource of the server remains.
     pub async fn start(&self, order: StartOrder) -> Result<Started> {
-        self.start_as(order, None).await
-    }
-
-    /// As [`Self::start`]. With `unit`, the server is that systemd unit, and its spec has no command.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
-    pub async fn start_as(&self, order: StartOrder, unit: Option<String>) -> Result<Started> {
         let (order, writing) = self.request(|reply| Command::Admit(Box::new(order), reply)).await??;
         writing.done().await?;
         // The order is checked again, because its token may have been retired meanwhile.
-        self.request(|reply| Command::Start(order, unit, reply)).await?
+        self.request(|reply| Command::Start(order, reply)).await?
     }
 
     /// Moves a server's deadline forward, and returns once its shim has acknowledged it. An earlier deadline changes

@@ -188,7 +188,7 @@ impl Supervise for Supervisor {
         BootInstant(read(ClockKind::Boot).as_nanos() as u64)
     }
 
-    async fn start(&self, order: StartOrder, _: Option<String>) -> Result<(), Error> {
+    async fn start(&self, order: StartOrder) -> Result<(), Error> {
         // Half of the starts have no delay, as on an idle machine. A dependent that does not wait for its prerequisite
         // must overtake it.
         let delay = between(Duration::ZERO, START_MAX * 2).saturating_sub(START_MAX);

@@ -65,8 +65,7 @@ type Extended = Vec<(ServerName, Result<()>)>;
 pub(super) enum Command {
     /// Checks an order, and records its token. [`Command::Start`] may follow once that is written.
     Admit(Box<StartOrder>, oneshot::Sender<Result<(Box<StartOrder>, PendingWrite)>>),
-    /// The string is the systemd unit to run, if any.
-    Start(Box<StartOrder>, Option<String>, oneshot::Sender<Result<Started>>),
+    Start(Box<StartOrder>, oneshot::Sender<Result<Started>>),
     Extend {
         target: ExtendTarget,
         deadline: BootInstant,
@@ -241,7 +240,7 @@ impl Owner {
                 let writing = self.may_start(&order).and_then(|()| self.tokens.raise(&order.server, record));
                 let _ = reply.send(writing.map(|writing| (order, writing)));
             }
-            Command::Start(order, unit, reply) => self.start(*order, unit, reply),
+            Command::Start(order, reply) => self.start(*order, reply),
             Command::Extend { target, deadline, reply } => {
                 let _ = reply.send(self.extend(&target, deadline));
             }
@@ -284,7 +283,7 @@ impl Owner {
         }
     }
 
-    fn start(&mut self, order: StartOrder, unit: Option<String>, reply: oneshot::Sender<Result<Started>>) {
+    fn start(&mut self, order: StartOrder, reply: oneshot::Sender<Result<Started>>) {
         // The order was checked at its admission, but the token or the deadline may have become stale since.
         if let Err(error) = self.may_start(&order) {
             let _ = reply.send(Err(error));
@@ -326,7 +325,7 @@ impl Owner {
             "only an entry whose teardown is complete, or whose mounts were passed on, is replaced"
         );
         self.forget_stuck_teardown(&server);
-        let mut entry = Entry { unit, ..Entry::new(token, spec, deadline, attempt) };
+        let mut entry = Entry { unit: spec.unit.clone(), ..Entry::new(token, spec, deadline, attempt) };
         entry.start_waiters.push(reply);
         self.entries.insert(server.clone(), entry);
         self.launch(&server);

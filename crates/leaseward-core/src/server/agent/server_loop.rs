@@ -244,9 +244,9 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
         let supervisor = self.context.supervisor.clone();
         match step {
             Step::Start(order) => self.steps.spawn(async move {
-                let (server, token, unit) = (order.server.clone(), order.token, order.spec.unit.clone());
+                let (server, token) = (order.server.clone(), order.token);
                 supervisor.end_preparation(&server).await;
-                let outcome = supervisor.start(*order, unit).await;
+                let outcome = supervisor.start(*order).await;
                 Some(started(&supervisor, server, token, outcome).await)
             }),
             Step::FailStart(server, token, why) => self.steps.spawn(async move {

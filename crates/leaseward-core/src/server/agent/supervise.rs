@@ -18,7 +18,7 @@ pub trait Supervise: Clone + Send + Sync + 'static {
     /// Reads the clock of the kernel's timers.
     fn now(&self) -> BootInstant;
 
-    fn start(&self, order: StartOrder, unit: Option<String>) -> impl Future<Output = Result<(), Error>> + Send;
+    fn start(&self, order: StartOrder) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// A kill does not wait for a stuck teardown, because a later order may need the agent's response.
     fn stop(
@@ -102,8 +102,8 @@ impl Supervise for Supervisor {
         BootInstant::now()
     }
 
-    async fn start(&self, order: StartOrder, unit: Option<String>) -> Result<(), Error> {
-        self.start_as(order, unit).await.map(drop)
+    async fn start(&self, order: StartOrder) -> Result<(), Error> {
+        self.start(order).await.map(drop)
     }
 
     async fn stop(&self, server: &ServerName, token: FencingToken, mode: StopMode) -> Result<Certificate, Error> {
