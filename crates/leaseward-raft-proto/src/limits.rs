@@ -69,7 +69,7 @@ pub(crate) const BUSY_RETRY_MS: u32 = 1_000;
 /// Timeout of a new TCP connection: a round trip by satellite, a full queue and a lost packet.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A request waits this long for a host to accept a connection, plus the [`ROUND_TRIPS_ALLOWED`] that are known. The
+/// A request waits this long for a host to accept a connection, plus the `ROUND_TRIPS_ALLOWED` that are known. The
 /// attempt continues without it, and sends another SYN at this interval, which is sooner than the kernel would.
 pub const CONNECT_WAIT: Duration = Duration::from_millis(500);
 

@@ -45,7 +45,7 @@ impl State {
     }
 
     /// Returns whether the cluster keeps three voters and distrusts local users by default. Only one that was created
-    /// below [`SAFE_AT_CREATION`] and has not reached [`SAFE_DEFAULTS`] does not.
+    /// below `SAFE_AT_CREATION` and has not reached [`SAFE_DEFAULTS`] does not.
     #[must_use]
     pub fn has_safe_defaults(&self) -> bool {
         !self.policy.initial_level.is_empty() || self.feature_level() >= SAFE_DEFAULTS
