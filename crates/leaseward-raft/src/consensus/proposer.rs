@@ -6,6 +6,7 @@
 //! Invariants:
 //! - Every proposal that may be retried carries an idempotency key, so it is applied once.
 //! - The leader's internal commands are never forwarded (rule R5).
+//! - The leader applies the command that its followers decode.
 //! - A missing response means an unknown outcome, never a refusal.
 //! - An entry that the core never responds to does not hold an in-flight slot forever.
 
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use leaseward_os::spawn;
 use leaseward_state::command::is_key_traffic;
 use leaseward_state::propose::{Committed, NotCommitted};
-use leaseward_state::{Command, Request, UnixMillis};
+use leaseward_state::{Code, Command, Failure, Request, UnixMillis};
 use openraft::ServerState;
 use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -82,6 +83,7 @@ impl Batcher {
     /// Proposes on this node, as the leader. Dropping the future leaves the outcome unknown. The core may never
     /// respond, so callers set a deadline.
     pub(crate) async fn submit(&self, request: Request) -> Result<Committed, NotCommitted> {
+        let request = as_decoded(request)?;
         let size = codec::encoded_len(&request);
         let (respond, response) = oneshot::channel();
         let queue = match &request.command {
@@ -281,8 +283,22 @@ fn send_replies(responds: Vec<Respond>, results: BatchReplies) {
     }
 }
 
+/// Returns a request as the other nodes will read it. Some live values share their stored form with another
+/// (`leaseward_state::format`), and a leader that applied the one it was given could diverge. Key traffic has none.
+fn as_decoded(request: Request) -> Result<Request, NotCommitted> {
+    if is_key_traffic(&request.command) {
+        return Ok(request);
+    }
+    codec::decode("command", &codec::encode(&request)).map_err(|_| {
+        Failure::coded(Code::Invalid, "the command has a value that no node could read back from the log").into()
+    })
+}
+
 #[cfg(test)]
 mod tests {
+    use leaseward_state::config::links::Links;
+    use leaseward_state::config::spec::SetSpec;
+
     use std::assert_matches;
     use std::time::Duration;
 
@@ -350,5 +366,12 @@ mod tests {
         assert!(queue.wait().await);
         assert_eq!(queue.gather().len(), 1);
         assert_matches!(waits.await, Ok(Err(NotCommitted::Unknown)), "the batch was dropped");
+    }
+
+    #[test]
+    fn leader_applies_the_command_that_followers_decode() {
+        let put = |spec: SetSpec| Command::PutSet { set: "app".parse().unwrap(), spec: spec.into(), if_version: None };
+        let given = put(SetSpec { ignore: vec!["links//any".into()], ..SetSpec::default() });
+        assert_eq!(as_decoded(given.into()).unwrap().command, put(SetSpec { links: Links::Any, ..SetSpec::default() }));
     }
 }

@@ -157,6 +157,7 @@ impl ServerFile {
 
         check_grace(&spec)?;
         self.unit.iter().try_for_each(|unit| check_unit(unit, &spec)).map_err(invalid)?;
+        spec.check_storable().map_err(invalid)?;
         Ok(spec)
     }
 
