@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_state::Code;
-use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::feature::{FEATURE_LEVEL, PREVIOUS_LEVEL};
+use leaseward_state::{Code, State};
 
 use crate::hosting::Hosting;
 use crate::limits::{FREE_BYTES_MIN, LOG_BYTES_KEPT, SEGMENT_BYTES, SNAPSHOT_AFTER_BYTES};
@@ -101,6 +101,17 @@ pub struct Settings {
 impl Settings {
     pub(crate) fn hosting(&self) -> Hosting {
         Hosting::of(&self.data)
+    }
+
+    /// Returns whether this node refuses peers and raises data below [`PREVIOUS_LEVEL`]. One that advertises an earlier
+    /// release's level does neither, like that release.
+    pub(crate) fn needs_previous_level(&self) -> bool {
+        self.feature_level > PREVIOUS_LEVEL
+    }
+
+    /// Returns whether a state's feature level must be raised before this node serves it. An empty state has none yet.
+    pub(crate) fn awaits_raise(&self, state: &State) -> bool {
+        state.feature_level() < PREVIOUS_LEVEL && state.revision().0 > 0 && self.needs_previous_level()
     }
 
     /// Returns the node's membership record.

@@ -236,6 +236,8 @@ codes! {
     TargetExists = "LW0616",
     /// Replica has diverged.
     Diverged = "LW0617",
+    /// A node is too old for a rolling upgrade.
+    PeerTooOld = "LW0618",
     /// The cluster handle was shut down.
     ShutDown = "LW0630",
     /// The node stopped after a fatal error.

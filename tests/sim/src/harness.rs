@@ -20,7 +20,7 @@ use leaseward_raft::runtime::disk::Disk;
 use leaseward_raft::runtime::simulation::SimDisk;
 use leaseward_raft::storage::store::MemoryStore;
 use leaseward_state::Command;
-use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::feature::{FEATURE_LEVEL, PREVIOUS_LEVEL};
 use leaseward_state::machine::Cordon;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::FenceLevel;
@@ -70,9 +70,6 @@ pub struct Setup {
     pub workloads: &'static [Workload],
 }
 
-/// Programs take their leases by a command that came with this feature level.
-const ACQUIRE_LEVEL: u32 = 1;
-
 /// A simulated cluster and its checker.
 pub struct Harness {
     /// The hosts.
@@ -121,7 +118,7 @@ impl Harness {
             checker.make_strict();
         }
         let (replicas, requests) = Default::default();
-        let level = if setup.old_release { ACQUIRE_LEVEL - 1 } else { FEATURE_LEVEL };
+        let level = if setup.old_release { PREVIOUS_LEVEL } else { FEATURE_LEVEL };
         let levels = Arc::new(Mutex::new((0..setup.voters).map(|id| (id, level)).collect()));
         let (reboots, rolled_back) = Default::default();
         let mut harness = Self { world, checker, setup, replicas, levels, mutant, requests, reboots, rolled_back, dir };
@@ -233,9 +230,7 @@ impl Harness {
         for (id, replica) in &*replicas {
             let level = levels.get(id).copied().unwrap_or(FEATURE_LEVEL);
             let state = Arc::clone(&replica.published().borrow().state);
-            let newer = (0..self.setup.leases).filter_map(|i| LeaseName::new(format!("l{i}")).ok());
-            let has_newer_data = newer.filter(|name| state.lease(name).is_some()).count() > 0;
-            if state.feature_level() > level || (has_newer_data && level < ACQUIRE_LEVEL) {
+            if state.feature_level() > level {
                 let violation = format!("n{id} reads feature level {level}, and has met {}", state.feature_level());
                 self.checker.violated(self.world.now, &violation);
             }

@@ -114,11 +114,6 @@ async fn finish_upgrade(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<StatusCode, Fault> {
-    if api.replica.upgrade_locks_out_peer() {
-        let reason = "cannot finish the upgrade: a node or an agent connects in plaintext as another local user, and \
-                      would be locked out; move to TLS, or set `access.trust_local_users = true` on each voter";
-        return Err(problem::of(Code::WrongState, reason).into());
-    }
     change(&api, &write, MemberChange::FinishUpgrade).await
 }
 

@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use leaseward_state::command::{check_names, is_decodable, is_key_traffic};
+use leaseward_state::feature::PREVIOUS_LEVEL;
 use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
 use leaseward_state::{Code, Command, Failure, Request, RequestKey, Revision, Term};
@@ -165,7 +166,7 @@ impl Forwarder {
 
     /// Returns whether a command of this level may be sent to a leader, which may run an older release.
     async fn may_forward_level(&self, needs: u32) -> bool {
-        if needs <= self.route.view.feature_level() {
+        if needs <= self.route.view.feature_level().max(PREVIOUS_LEVEL) {
             return true;
         }
         // This node may lag behind. A cluster without a command begins with its leader's level, which is not known
@@ -181,7 +182,7 @@ impl Forwarder {
     /// Proposes as the leader, once. A timeout means an unknown outcome.
     pub(crate) async fn propose_here(&self, request: Request) -> Result<Committed, NotCommitted> {
         let Some(core) = self.route.view.core() else { return Err(NotCommitted::NoLeader) };
-        if self.route.health.divergence().is_some() {
+        if self.route.health.divergence().is_some() || self.route.view.awaits_raise() {
             return Err(NotCommitted::NoLeader);
         }
         self.route.health.disk().space().admit(&request.command)?;
@@ -288,6 +289,7 @@ impl Forwarder {
                     outcome = self.propose_while_leading(request.clone()) => outcome,
                     () = &mut unconfirmed => return Err(NotCommitted::Unknown),
                 },
+                Some(_) if may_forward && self.route.view.awaits_raise() => Err(NotCommitted::NoLeader),
                 Some((id, info)) if may_forward => {
                     let needs = request.command.feature_level();
                     if self.may_forward_level(needs).await {

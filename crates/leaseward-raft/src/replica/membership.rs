@@ -8,13 +8,15 @@ pub(crate) mod changes;
 pub(crate) mod formation;
 pub(crate) mod founding;
 pub(crate) mod join;
+pub(crate) mod older_peers;
+pub(crate) mod raise;
 pub(crate) mod readiness;
 pub(crate) mod removal;
 pub(crate) mod sites;
 pub(crate) mod upgrade;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use tokio::sync::Mutex;
 
@@ -30,6 +32,8 @@ pub(crate) struct Members {
     changing: Mutex<()>,
     /// Whether this node has found its place in the membership since it started.
     has_settled: AtomicBool,
+    /// The leader of the previous release that this node asks to raise the feature level, or 0.
+    earlier_leader: AtomicU64,
     certificates: Arc<Certificates>,
     forwarder: Arc<Forwarder>,
     health: Arc<Health>,
@@ -45,6 +49,7 @@ impl Members {
         forwarder: Arc<Forwarder>,
         certificates: Arc<Certificates>,
     ) -> Self {
-        Self { changing: Mutex::default(), has_settled: false.into(), certificates, forwarder, health, view, node }
+        let (changing, has_settled, earlier_leader) = Default::default();
+        Self { changing, has_settled, earlier_leader, certificates, forwarder, health, view, node }
     }
 }

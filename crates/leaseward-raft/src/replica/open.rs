@@ -45,6 +45,18 @@ pub(crate) struct OpenedStores {
     pub(crate) cache: Option<Cache>,
 }
 
+impl OpenedStores {
+    /// Closes the stores of a node that does not start, and waits for the thread that persists its state.
+    pub(crate) async fn close(self, store_thread: Option<JoinHandle<()>>) {
+        let close = move || {
+            self.log.writer().close();
+            drop(self);
+            drop(store_thread.map(JoinHandle::join));
+        };
+        background::blocking(close).await.ok();
+    }
+}
+
 /// Opens all stores. Also returns the receiver of the published states, and the thread that persists them.
 /// `runs_raft` says that the snapshot and the log will stay complete, so that the node can do without its state store.
 pub(crate) async fn stores(

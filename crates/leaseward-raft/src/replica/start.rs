@@ -1,6 +1,7 @@
 //! Starts a node: opens its data directory, listens, and spawns its tasks.
 
 mod log;
+mod recovered;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -16,6 +17,7 @@ use crate::consensus::proposer::Batcher;
 use crate::consensus::sessions::Sessions;
 use crate::net::connector::Connector;
 use crate::net::transport::{Listener, Transport};
+use crate::net::wire::{Hello, PROTOCOL, Purpose};
 use crate::net::{Executors, listener};
 use crate::replica::blobs::Content;
 use crate::replica::certificates::{Certificates, upkeep};
@@ -26,7 +28,8 @@ use crate::replica::health::rivals::Rivals;
 use crate::replica::health::{Health, divergence, superseded};
 use crate::replica::local::LocalNode;
 use crate::replica::log::attach;
-use crate::replica::membership::{Members, addresses, autopilot, formation, join, removal};
+use crate::replica::membership::upgrade::FINISH_MARKER;
+use crate::replica::membership::{Members, addresses, autopilot, formation, join, older_peers, raise, removal};
 use crate::replica::open::{
     OpenedStores, {self},
 };
@@ -111,6 +114,17 @@ impl Replica {
             let last_ack = LastLeaderAck::on(Arc::clone(&clock));
             let (opened, published, writer) =
                 open::stores(&settings, &data, &identity, &snapshots, last_ack, options.database.is_none()).await?;
+
+            // A cluster at a later level has no node that is too old.
+            if settings.awaits_raise(&published.borrow().state) {
+                let (cluster, purpose) = (Some(identity.cluster), Purpose::Client);
+                let hello = Hello { protocol: PROTOCOL, cluster, node: None, instance, purpose };
+                if let Err(error) = older_peers::check_all(&connector, &hello, &opened.membership, identity.node).await
+                {
+                    opened.close(writer).await;
+                    return Err(error);
+                }
+            }
 
             let peer_acks = Arc::new(PeerTracker::open(data.path(), identity.cluster));
             let digests = opened.machine.digests();
@@ -267,16 +281,19 @@ async fn start_core(
     clock: Arc<dyn GrantClock>,
     bootstrap: bool,
 ) {
-    let Parts { node, view, health, forwarder, members, .. } = &*parts;
+    let Parts { node, view, health, forwarder, members, server, .. } = &*parts;
     let ballots = Ballots::of(opened.log.word().clone());
-    let (announce, leadership) = watch::channel(None);
+    let ((elect, elected), (announce, leadership)) = (watch::channel(None), watch::channel(None));
     let outgoing = health.outgoing.clone();
     let starter =
         LogStarter { node, view, health, snapshots: &snapshots, outgoing: &outgoing, ballots: &ballots, bootstrap };
-    let (log, confirmer) = match starter.start(opened, announce).await {
+    let (log, confirmer) = match starter.start(opened, elect).await {
         Ok(started) => started,
         Err(reason) => return (node.settings().fatal)(&reason),
     };
+
+    let announcing = raise::announce(node.settings().clone(), view.published(), elected.clone(), announce);
+    node.executors().consensus.enter(|| node.spawn(announcing));
 
     let time = ClusterTime::new(view.published());
     node.spawn(time.clone().follow(leadership.clone()));
@@ -299,6 +316,13 @@ async fn start_core(
 
     if !view.set_core(Core { log, confirmer, batcher, time, sessions, leadership }) {
         return;
+    }
+    let weak_server = Arc::downgrade(server);
+    let may_lock_out = move || weak_server.upgrade().is_none_or(|server| server.upgrade_may_lock_out());
+    health.spawn_until_halted(raise::run(Arc::downgrade(members), view.published(), elected, may_lock_out));
+    let marker = node.settings().data.join(FINISH_MARKER);
+    if marker.exists() {
+        health.spawn_until_halted(recovered::finish_upgrade(Arc::downgrade(server), node.client_hello(), marker));
     }
     health.mark_started();
     info!(node = node.id(), "consensus started");

@@ -101,12 +101,7 @@ pub(crate) async fn read_image(
     let index = opened.log.last().map_or(0, |last| last.index).max(position.map_or(0, |at| at.index));
     let state = replay(applied, opened.log.clone()).await;
 
-    let close = move || {
-        opened.log.writer().close();
-        drop(opened);
-        drop(store_thread.map(std::thread::JoinHandle::join));
-    };
-    background::blocking(close).await.ok();
+    opened.close(store_thread).await;
     Ok((Image { cluster: identity.cluster, index, state: state?, membership }, position))
 }
 

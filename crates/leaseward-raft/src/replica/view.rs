@@ -170,6 +170,11 @@ impl NodeView {
         self.current().state.feature_level()
     }
 
+    /// Returns whether the state is too old to be served: see `membership/raise.rs`.
+    pub(crate) fn awaits_raise(&self) -> bool {
+        self.node.settings().awaits_raise(&self.current().state)
+    }
+
     /// Returns the newest membership, committed or not. Before the core starts, it is the last applied one.
     pub(crate) fn membership(&self) -> Membership {
         match self.core() {

@@ -126,7 +126,7 @@ impl Replica {
 }
 
 impl Certificates {
-    fn requires_tls(&self) -> bool {
+    pub(crate) fn requires_tls(&self) -> bool {
         let local_mode = self.tls.as_ref().and_then(Tls::mode);
         // A restored cluster has no certificate yet, and can be inspected on loopback.
         let follows_state = local_mode.is_some() || self.node.settings().transport == Transport::PlainAnywhere;

@@ -84,6 +84,7 @@ impl Reader {
                 let mut published = self.route.view.published();
                 let reached = published.wait_for(|published| {
                     published.applied.position.map_or(0, |position| position.index) >= read_index
+                        && !self.route.node.settings().awaits_raise(&published.state)
                 });
                 tokio::select! {
                     biased;

@@ -6,11 +6,13 @@ use leaseward_state::Code;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::net::connection::CallError;
+use crate::net::connection::{CallError, Connection};
 use crate::net::connector::Connector;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::replica::error::StartError;
 use crate::replica::local::{EXCHANGE_TIMEOUT, open_all};
+use crate::replica::membership::older_peers;
+use crate::replica::membership::upgrade::REPORT_TIMEOUT;
 use crate::settings::Settings;
 use crate::types::NodeId;
 
@@ -43,6 +45,9 @@ pub(crate) async fn request_join(
         let (mut quarantined, mut last) = (Vec::new(), String::new());
         let mut attempts = open_all(connector, addresses, &hello);
         while let Some(Ok((address, opened))) = attempts.join_next().await {
+            if let Ok(peer) = &opened {
+                check_releases(settings, connector, &hello, peer).await?;
+            }
             match async { opened?.call(&request, EXCHANGE_TIMEOUT).await }.await {
                 Ok(RpcResponse::Joined { cluster, node }) => {
                     info!(node, cluster = format!("{cluster:032x}"), "joined");
@@ -85,6 +90,24 @@ pub(crate) async fn request_join(
     }
 }
 
+/// Refuses a cluster with a node that is too old. A peer of this release has checked the others itself.
+async fn check_releases(
+    settings: &Settings,
+    connector: &Connector,
+    hello: &Hello,
+    peer: &Connection,
+) -> Result<(), StartError> {
+    match peer.call(&RpcRequest::Status, REPORT_TIMEOUT + peer.path().allowance()).await {
+        Ok(RpcResponse::Status(status))
+            if settings.needs_previous_level() && status.feature_level < settings.feature_level =>
+        {
+            older_peers::check_one(&status)?;
+            older_peers::check_all(connector, hello, &status.membership, status.node).await
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 /// Returns whether a join should be retried: there was no leader, the leader changed, or another membership change was
 /// running. If a lost response hid a success, the retry replaces that unused learner of the same name.
 fn is_transient(code: &str) -> bool {
@@ -96,11 +119,12 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use leaseward_state::feature::FEATURE_LEVEL;
     use tokio::time::timeout;
 
     use super::*;
     use crate::net::listener::{self, Serve};
-    use crate::net::wire::Welcome;
+    use crate::net::wire::{NodeStatus, Welcome};
 
     /// A cluster that refuses joins with each of these codes in turn, and then accepts.
     struct Busy {
@@ -113,7 +137,13 @@ mod tests {
             Welcome::Welcome { cluster: 7, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, _: RpcRequest) -> RpcResponse {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            if request == RpcRequest::Status {
+                return RpcResponse::Status(Box::new(NodeStatus {
+                    feature_level: FEATURE_LEVEL,
+                    ..NodeStatus::default()
+                }));
+            }
             match self.codes.get(self.requests.fetch_add(1, Ordering::Relaxed)) {
                 Some(code) => RpcResponse::Failed { code: (*code).into(), why: "w".into() },
                 None => RpcResponse::Joined { cluster: 7, node: 4 },

@@ -19,6 +19,7 @@ use crate::net::connector::Connector;
 use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
 use crate::replica::log::attach::{CONVERTING, refused, settle_exemption};
+use crate::replica::membership::upgrade::FINISH_MARKER;
 use crate::replica::survivor::read_image;
 use crate::runtime::background;
 use crate::runtime::disk::sync_names;
@@ -246,6 +247,9 @@ impl StoppedNode {
     /// Moves the data directory to the generation that starts with `image`.
     pub(super) async fn start_from(&mut self, image: Image, node: NodeId) -> Result<(), StartError> {
         self.enter(image.cluster, node)?;
+        if image.state.feature_level() < self.settings.feature_level {
+            write_durably(self.data.path(), FINISH_MARKER, b"").map_err(|error| self.io(error))?;
+        }
         let dir = self.data.join("snapshots");
         let write = move || {
             DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;

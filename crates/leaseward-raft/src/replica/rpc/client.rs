@@ -38,6 +38,11 @@ impl PeerServer {
     }
 
     pub(super) async fn handle_member_change(&self, change: MemberChange, may_forward: bool) -> RpcResponse {
+        if change == MemberChange::FinishUpgrade && self.upgrade_locks_out_peer() {
+            let reason = "cannot finish the upgrade: a node or an agent connects in plaintext as another local user, and \
+                          would be locked out; move to TLS, or set `access.trust_local_users = true` on each voter";
+            return failed(Code::WrongState, reason);
+        }
         let request = RpcRequest::Members(change.clone());
         // A leader that steps down for the change forwards it, even if it was forwarded already.
         let may_forward = match self.members.step_down_for(&change).await {

@@ -27,6 +27,9 @@ impl PeerServer {
     /// Returns the consensus core, if this node may use it on behalf of the caller.
     pub(super) fn core_for(&self, from: &Hello) -> Result<&Core, (Code, String)> {
         match (self.view.core(), self.health.quarantined()) {
+            (Some(_), None) if from.node.is_none() && self.view.awaits_raise() => {
+                Err((Code::Unavailable, "this node waits for the cluster's feature level to be raised".to_owned()))
+            }
             (Some(core), None) => Ok(core),
             // Peers may add a removed node again.
             (Some(core), _) if from.node.is_some() && !self.health.is_halted() => Ok(core),
@@ -107,7 +110,7 @@ impl PeerServer {
         Ok(match request {
             RpcRequest::Ping => RpcResponse::Done,
             RpcRequest::Full => RpcResponse::Yes(self.health.is_disk_full()),
-            RpcRequest::Status => RpcResponse::Status(Box::new(self.health.status())),
+            RpcRequest::Status => RpcResponse::Status(Box::new(self.members.status_for(from.node))),
             RpcRequest::Stats => RpcResponse::Stats {
                 wall_ms: wall_millis(),
                 fsync_p99_us: self.view.log_store().writer().sync_times.recent_p99_us(),

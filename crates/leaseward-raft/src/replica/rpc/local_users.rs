@@ -31,13 +31,6 @@ impl Replica {
         self.parts.server.trusts_local_users()
     }
 
-    /// Returns whether finishing the upgrade would lock out a node or an agent that connects as another user.
-    #[must_use]
-    pub fn upgrade_locks_out_peer(&self) -> bool {
-        let server = &self.parts.server;
-        server.has_unprivileged_peer.load(Ordering::Relaxed) && server.trusts_local_users() && !self.requires_tls()
-    }
-
     /// Returns whether connections may leave this machine.
     #[must_use]
     pub fn transport(&self) -> Transport {
@@ -59,6 +52,23 @@ impl PeerServer {
             let may_be_new = state.revision() == Revision(0);
             !may_be_new && !state.has_safe_defaults()
         })
+    }
+
+    /// Returns whether other local users are trusted only until the upgrade is finished.
+    fn trusts_until_upgrade(&self) -> bool {
+        self.chosen_trust().is_none() && self.trusts_local_users() && !self.certificates.requires_tls()
+    }
+
+    /// Returns whether finishing the upgrade would lock out a node or an agent that has connected as another user.
+    pub(super) fn upgrade_locks_out_peer(&self) -> bool {
+        self.has_unprivileged_peer.load(Ordering::Relaxed) && self.trusts_until_upgrade()
+    }
+
+    /// As [`Self::upgrade_locks_out_peer`], for a node that has just started: the others may not have connected yet.
+    pub(crate) fn upgrade_may_lock_out(&self) -> bool {
+        let has_other_machine =
+            || self.view.state().machines().any(|(name, _)| name.as_str() != self.node.settings().name);
+        self.trusts_until_upgrade() && (self.view.membership().nodes.len() > 1 || has_other_machine())
     }
 
     /// Returns whether a plaintext connection may send every request.
