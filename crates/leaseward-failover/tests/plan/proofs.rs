@@ -205,7 +205,10 @@ fn returned_machine_reports_what_it_cannot_release() {
     world.close("m1");
     world.open_machine("m1", false);
     report_stuck(&mut world, StuckStep::Kill);
-    assert_eq!(stuck_instance(&world.state, &server("db")).map(|it| it.why), Some("process 7 survives"));
+    assert_eq!(
+        stuck_instance(&world.state, &server("db")).map(|it| it.why.to_string()).as_deref(),
+        Some("process 7 survives")
+    );
     assert!(reset(&mut world, ResetStep::HandOver));
 
     report_stuck(&mut world, StuckStep::Hook(HookStep::Unmount));

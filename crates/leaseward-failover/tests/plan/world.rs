@@ -241,7 +241,7 @@ impl World {
     pub(crate) fn dead(&mut self, name: &str, failure: Option<&str>) {
         self.report(name, |token| ServerReport::Dead {
             certificate: Certificate { token, boot_id: "b".into(), proven_at_boottime_ns: 1, exit: Exit::Code(0) },
-            failure: failure.map(str::to_owned),
+            failure: failure.map(Into::into),
         });
     }
 

@@ -388,7 +388,7 @@ fn report(args: &mut Args, state: &State) -> ParseResult<Command> {
                 proven_at_boottime_ns: 99,
                 exit: Exit::Signal(9),
             };
-            ServerReport::Dead { certificate, failure: reason }
+            ServerReport::Dead { certificate, failure: reason.map(Into::into) }
         }
         other => return Err(format!("no status: {other}").into()),
     };
