@@ -28,6 +28,7 @@ mod sites;
 mod strays;
 pub(crate) mod text;
 mod tokens;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,6 +71,7 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     problems.extend(services::find(state));
     problems.extend(objects::others(state, now_ms));
     problems.extend(tokens::find(survey, state, now_ms));
+    problems.extend(upgrade::find(survey, state, now_ms));
     problems.extend(readers::find(replica, state));
     problems.extend(advice::find(replica, state, survey.nodes.len(), now_ms));
 

@@ -204,6 +204,11 @@ fn print_progress(progress: Progress) {
             "waiting {}, the longest TTL plus the longest grace period, so that the old servers have stopped",
             leaseward_http::model::Duration::from(wait)
         ),
+        Progress::Upgraded(level) => note!(
+            "the data is at feature level {level}, so this also finishes the upgrade: earlier releases cannot join, and \
+             this release's defaults apply. They can make a server wait for a proof of death, or refuse another local \
+             user; read the changelog, and run `leaseward status` after the start"
+        ),
         Progress::SetAside(dir) => note!("✓ the node's old data moved to {}", dir.display()),
     }
 }

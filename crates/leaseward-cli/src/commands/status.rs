@@ -73,6 +73,9 @@ fn print_report(session: &Session, report: &StatusReport) -> Result<(), Diagnost
         status.in_sync.all
     ));
 
+    if let Some(level) = report.feature_level.filter(|_| session.output == Output::Wide) {
+        line(&format!("feature level {level}"));
+    }
     if let Some(Leasing { database: Some(url), schema: Some(schema), survived_outage_ms, .. }) = &report.leasing {
         line(&format!("leasing {url}   schema {schema}"));
         if let Some(outage) = survived_outage_ms.map(Duration::from_millis).filter(|outage| !outage.is_zero()) {

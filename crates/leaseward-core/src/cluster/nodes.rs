@@ -1,4 +1,4 @@
-//! Lists and removes the nodes of a cluster.
+//! Lists and removes the nodes of a cluster, and finishes their upgrade.
 
 use leaseward_raft_proto::net::wire::{MemberChange, RpcRequest};
 use leaseward_state::Code;
@@ -66,5 +66,16 @@ impl Cluster {
             Err(error) if error.code() == Code::NotFound => Ok(()),
             outcome => outcome.map(drop),
         }
+    }
+
+    /// Raises the feature level once every node runs the new release, as `leaseward node upgrade --finish` does. That
+    /// turns on the release's features and safeguards, and no node can be downgraded afterwards. It succeeds if the
+    /// upgrade is already finished.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] with `LW0612` while a node runs an older release or does not respond, or `LW0413` if the new
+    /// level would lock out a node or an agent. The permissions and other errors are those of [`Cluster::remove_node`].
+    pub async fn finish_upgrade(&self) -> Result<()> {
+        self.client.another().ask(&RpcRequest::Members(MemberChange::FinishUpgrade), WRITE_WITHIN * 2).await.map(drop)
     }
 }

@@ -117,6 +117,8 @@ kinds! {
     KEY_LEASES_NEAR_LIMIT = "key_leases_near_limit", Warning, degrades: true, after: 15;
     ETCD_NEAR_LIMIT = "etcd_near_limit", Warning, degrades: true, after: 15;
     RESTORE_WAIT = "restore_wait", Warning, degrades: true, after: 60;
+    UPGRADE_UNFINISHED = "upgrade_unfinished", Warning, degrades: false, after: 3_600;
+    MEMBER_OUTDATED = "member_outdated", Warning, degrades: false, after: 3_600;
     BACKUP_MISSING = "backup_missing", Warning, degrades: false, after: 60;
     BACKUP_FAILED = "backup_failed", Warning, degrades: false, after: 300;
     BACKUP_NOT_COPIED = "backup_not_copied", Warning, degrades: false, after: 300;

@@ -24,6 +24,7 @@ pub(crate) mod recover;
 mod rehearse;
 pub(crate) mod restore;
 pub(crate) mod schedule;
+mod upgrade;
 mod write;
 
 pub use check::{Contents, verify};

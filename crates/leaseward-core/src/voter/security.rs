@@ -13,7 +13,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward_raft::limits::CERTIFICATE_LIFETIME;
-use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::disk::sync_names;
@@ -66,8 +65,6 @@ impl Administrator {
     /// That of `save`, or why the cluster did not commit the token.
     pub async fn create_admin_token<E: From<Error>>(&self, save: impl FnOnce(&str) -> Result<(), E>) -> Result<(), E> {
         let state = self.replica.read().await.map_err(Error::from)?.state;
-        // A restored cluster may be at an earlier feature level. If this fails, so does the next command.
-        self.replica.ask_self(RpcRequest::Members(MemberChange::FinishUpgrade)).await;
         let name = (1..)
             .filter_map(|n| TokenName::new(numbered("admin", n)).ok())
             .find(|name| !state.access().tokens.contains_key(name))

@@ -22,6 +22,9 @@ pub struct StatusReport {
     /// Measurements by node name. A node that is unreachable or runs an older release has no entry.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_stats: BTreeMap<String, NodeStats>,
+    /// The cluster's feature level, which `node upgrade --finish` raises. Older nodes leave it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<u32>,
     /// After a restore: the time until clients get leases again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_wait: Option<super::Duration>,

@@ -64,6 +64,7 @@ async fn status(
         status,
         problems: problems.into_iter().map(nodes::problem).collect(),
         leasing: Some(leasing),
+        feature_level: Some(state.feature_level()),
         restore_wait: state.restore_wait().map(Duration::from),
     };
     Ok(At(state.revision(), Json(report)))

@@ -5,6 +5,7 @@
 //! - It also waits out the deadline of every server instance that the old generation may have started after the backup,
 //!   as the new one has no record of them. The known nodes must have no leader, before and after that wait.
 //! - A node that is in the directory stays unchanged until then. So it starts as before if the command is refused.
+//! - The new generation has this release's feature level, whatever the backup's.
 //! - The new generation starts with a wait of its own for the clients' leases, whose TTLs can be much longer.
 
 use std::collections::BTreeMap;
@@ -34,6 +35,7 @@ use super::format::BackupError;
 use super::marks::UsedGenerations;
 use super::peers;
 use super::rehearse::disarm;
+use super::upgrade;
 use crate::client::cluster_id::read_id;
 use crate::limits::TTL;
 
@@ -93,6 +95,8 @@ pub enum Progress {
     Waiting(Duration),
     /// The old node's files have moved to this directory.
     SetAside(PathBuf),
+    /// The state was at this earlier feature level, and is raised to the current one.
+    Upgraded(u32),
 }
 
 /// As [`restore`], but `dir` may also belong to a machine of that cluster. The files of its node move to a
@@ -223,6 +227,9 @@ impl Restore {
             discard(target);
             return Err(error);
         }
+
+        // The raise comes first, so that the safeguards of the current level cover what the backup lacks.
+        upgrade::finish(&mut state)?.map(Progress::Upgraded).into_iter().for_each(on_progress);
 
         // The old generation may have started servers and granted leases after the backup.
         let Prepared { taken, generation, peers, .. } = prepared;
