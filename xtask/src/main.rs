@@ -41,7 +41,7 @@ const USAGE: &str = "cargo xtask TASK
   sim          run simulations (tests/sim/README.md)
   chaos        inject faults into a real cluster (tests/chaos.md)
   fuzz         fuzz the decoders
-  upgrade      upgrade a running cluster from each baseline release";
+  upgrade      upgrade a running cluster from the previous release";
 
 /// Enables the comparison with ZooKeeper. It changes no other crate's features.
 const PEERS: &str = "--features=leaseward-benches/peers";

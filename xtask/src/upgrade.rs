@@ -1,7 +1,8 @@
-//! `cargo xtask upgrade`: builds each baseline release, and upgrades running clusters from it.
+//! `cargo xtask upgrade`: upgrades running clusters from the previous release, and checks that the one before it is
+//! refused.
 
 use crate::{previous, test};
 
 pub(crate) fn run() -> bool {
-    previous::baselines().all(previous::build) && test::run(&["compat::upgrade::".to_owned()])
+    previous::baselines().rev().take(2).all(previous::build) && test::run(&["compat::upgrade::".to_owned()])
 }

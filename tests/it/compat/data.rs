@@ -4,8 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use leaseward::Cluster;
 use leaseward_raft::net::wire::RpcRequest;
 use leaseward_state::Revision;
+use leaseward_state::feature::{FEATURE_LEVEL, PREVIOUS_LEVEL};
 use leaseward_tests::postgres::{PASSWORD, Postgres};
 use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually, owns_machine};
@@ -63,10 +65,17 @@ async fn released_directories_open_and_keep_their_defaults() {
         start_and_check_data(&mut lab).await;
         assert_eq!(field(&lab, "lease get before-snapshot", ".holder"), "first");
         assert_eq!(field(&lab, "lease get after-snapshot", ".holder"), "second");
-        assert!(lab.run(&["status"]).1.contains("access is open: any local user"));
-        lab.works(&["node", "upgrade", "--finish"]);
+        // The member may connect as another local user, so the operator has to finish this upgrade.
+        let status = lab.run(&["status", "-o", "wide"]).1;
+        assert!(status.contains(&format!("\nfeature level {PREVIOUS_LEVEL}\n")), "{status}");
+        assert!(
+            status.contains("access is open: any local user") && status.contains("upgrade is not finished"),
+            "{status}"
+        );
+        Cluster::with_client(lab.client()).finish_upgrade().await.expect("finished");
         assert_eq!(field(&lab, "policy get", ".voters_min"), "3");
-        assert!(!lab.run(&["status"]).1.contains("access is open"));
+        let status = lab.run(&["status"]).1;
+        assert!(!status.contains("access is open") && !status.contains("upgrade is not finished"), "{status}");
     }
 }
 
@@ -110,6 +119,7 @@ async fn released_backup_is_restored() {
     fs::remove_dir_all(&data).expect("removed");
     output(lab.command(&["backup", "restore"]).arg(file).arg("--to").arg(data));
     start_and_check_data(&mut lab).await;
+    assert!(lab.run(&["status", "-o", "wide"]).1.contains(&format!("\nfeature level {FEATURE_LEVEL}\n")));
 }
 
 /// Returns a site whose stopped node `n1` has the directory that a release recorded on this backend.
@@ -124,6 +134,11 @@ pub(super) fn recorded_site(release: &str, backend: &str, more_settings: &str) -
         from.display()
     ));
     site
+}
+
+/// Checks that the cluster has the level that its start or its restore has given it.
+pub(super) async fn check_level(site: &Site, level: u32) {
+    site.until(&format!("leaseward status -o field=.feature_level | grep -x {level}")).await;
 }
 
 /// Checks that each object reads as it did, and that the stored settings still take effect.
@@ -162,6 +177,7 @@ async fn a_released_tls_node_opens_with_every_object() {
             site.works("rm -r n1/state");
         }
         site.start("n1");
+        check_level(&site, FEATURE_LEVEL).await;
         check_objects(&site, "c21254e2").await;
         renew_recorded_leases(&site);
         site.works(
@@ -198,6 +214,7 @@ async fn a_released_database_opens_with_every_object() {
     let Some(postgres) = Postgres::new().await else { return };
     let mut site = recorded_site("c21254e2", "postgres", &load_database(&postgres, "c21254e2").await);
     site.start("n1");
+    check_level(&site, FEATURE_LEVEL).await;
     check_objects(&site, "c21254e2").await;
     renew_recorded_leases(&site);
 }
@@ -207,5 +224,6 @@ async fn a_released_tls_backup_is_restored_with_every_object() {
     let mut site = recorded_site("c21254e2", "raft", "");
     restore_backup(&site, "c21254e2");
     site.start("n1");
+    check_level(&site, FEATURE_LEVEL).await;
     check_objects(&site, "c21254e2").await;
 }

@@ -6,13 +6,14 @@
 use std::fs;
 use std::net::SocketAddr;
 
+use leaseward_state::feature::{FEATURE_LEVEL, PREVIOUS_LEVEL};
 use leaseward_test_support::left_out;
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::site::Site;
 use leaseward_tests::{eventually, local};
 use serde_json::Value;
 
-use super::data::{check_objects, load_database, recorded_site, renew_recorded_leases, restore_backup};
+use super::data::{check_level, check_objects, load_database, recorded_site, renew_recorded_leases, restore_backup};
 use super::{etcd_call, includes, recorded, recorded_json};
 
 /// The recorded node `n1`, with the etcd API.
@@ -170,12 +171,15 @@ impl Node {
 
     async fn check_restored(mut self) {
         self.start_and_check().await;
+        check_level(&self.site, FEATURE_LEVEL).await;
         self.check_objects_and_services().await;
         self.check_backlog(true).await;
     }
 
     async fn check_directory(mut self) {
         self.start_and_check().await;
+        // The previous release's data waits for `node upgrade --finish`, so that a downgrade stays possible.
+        check_level(&self.site, if self.has_level_30() { PREVIOUS_LEVEL } else { FEATURE_LEVEL }).await;
         renew_recorded_leases(&self.site);
         self.check_etcd_leases_and_history().await;
         if self.has_level_28() {
@@ -255,6 +259,16 @@ async fn database_opens_with_everything(release: &'static str) {
     let Some(postgres) = Postgres::new().await else { return };
     let Some(node) = Node::new(release, "postgres", &load_database(&postgres, release).await) else { return };
     node.check_directory().await;
+}
+
+#[tokio::test]
+async fn conversion_of_the_previous_release_finishes_its_upgrade() {
+    let Some(postgres) = Postgres::new().await else { return };
+    let Some(mut node) = Node::new("3936adf4", "postgres", &load_database(&postgres, "3936adf4").await) else { return };
+    node.site.works("leaseward leasing convert --to raft --config n1.toml; sed -i '/^\\[leasing]/,+3d' n1.toml");
+    node.site.start("n1");
+    check_level(&node.site, FEATURE_LEVEL).await;
+    node.site.until("test ! -e n1/finish-upgrade").await;
 }
 
 async fn backup_is_restored_with_everything(release: &'static str) {

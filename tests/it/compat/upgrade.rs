@@ -1,10 +1,13 @@
-//! Rolling upgrades from the baseline releases. `cargo xtask test` builds the newest, and `cargo xtask upgrade` all.
+//! Rolling upgrades from the previous release, and the refusal of the one before it.
+//!
+//! `cargo xtask test` builds the previous release, and `cargo xtask upgrade` both.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use leaseward::Cluster;
+use leaseward_state::feature::PREVIOUS_LEVEL;
 use leaseward_test_support::left_out;
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::site::Site;
@@ -13,10 +16,11 @@ use serde_json::Value;
 
 use super::{etcd_call, field, output};
 
-/// Returns the binary that `cargo xtask` has built for a release, in the directory `LEASEWARD_RELEASES`.
-fn released(release: &str) -> Option<PathBuf> {
-    let commit = include_str!("../../compat/BASELINES").lines().find(|commit| commit.starts_with(release));
-    let name = format!("leaseward-debug-{}", commit.expect("a baseline"));
+/// Returns the binary that `cargo xtask` has built for a release, in the directory `LEASEWARD_RELEASES`. The previous
+/// release has the age 0.
+fn released(age: usize) -> Option<PathBuf> {
+    let release = include_str!("../../compat/BASELINES").lines().nth_back(age).expect("a baseline");
+    let name = format!("leaseward-debug-{release}");
     let binary = std::env::var_os("LEASEWARD_RELEASES").map(|dir| PathBuf::from(dir).join(name));
     let binary = binary.filter(|binary| binary.is_file());
     if binary.is_none() {
@@ -26,8 +30,8 @@ fn released(release: &str) -> Option<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_6acb461_no_server_restarts() {
-    let Some(released) = released("6acb461") else { return };
+async fn in_plaintext_no_server_restarts() {
+    let Some(released) = released(0) else { return };
     let mut lab = Lab::start(Plan { machines: 2, binary: Some(released.clone()), ..Plan::default() }).await;
     let tree = lab.dir().join("tree");
     fs::create_dir(&tree).expect("created");
@@ -113,8 +117,8 @@ const WORKLOAD: &str = r#"
     leaseward lease acquire job-http --ttl 1m --token-file curl.token -o field=.session >session
 "#;
 
-/// What 07c39ee1 added: replicas, a receiver that keeps a backlog, and a template that reads a key.
-const LATER_WORKLOAD: &str = r#"
+/// Replicas, a receiver that keeps a backlog, and a template that reads a key.
+const DATA_WORKLOAD: &str = r#"
     echo 'command = ["/bin/sleep", "600"]
         per_machine = true
         candidates = ["m1", "m2"]' >db.toml
@@ -136,37 +140,31 @@ const LATER_WORKLOAD: &str = r#"
     leaseward config put inputs step.tmpl --text '{{ keys["app/step"] }} {{ services.primary.server }}'
 "#;
 
-/// Runs [`LATER_WORKLOAD`] and an etcd lease through an upgrade.
-struct LaterWorkload {
+/// Runs [`DATA_WORKLOAD`] and an etcd lease through an upgrade.
+struct DataWorkload {
     etcd: SocketAddr,
     /// The primary's server and token.
     primary: (String, String),
-    /// The number of notifications that the failed runs have caused.
-    failed_runs: usize,
-    /// Whether the cluster announces problems, as it does from feature level 28 on.
-    has_problems: bool,
-    is_announced: bool,
 }
 
-impl LaterWorkload {
-    async fn start(site: &mut Site, release: &str) -> Self {
+impl DataWorkload {
+    async fn start(site: &mut Site) -> Self {
         let etcd = local();
         site.works(&format!("printf '[etcd]\\nlisten = \"{etcd}\"\\n' >>n1.toml"));
         site.stop("n1");
         site.start("n1");
         site.until("leaseward wait cluster=healthy").await;
-        site.works(LATER_WORKLOAD);
+        site.works(DATA_WORKLOAD);
         site.works(&etcd_call(etcd, "etcd.token", "lease/grant", r#"{"ID": 7, "TTL": 60}"#));
         site.works(&etcd_call(etcd, "etcd.token", "kv/put", r#"{"key": "aGVsZA==", "value": "eWVz", "lease": 7}"#));
-        let has_problems = release != "07c39ee1";
-        Self { etcd, primary: Self::primary(site), failed_runs: 0, has_problems, is_announced: false }
+        Self { etcd, primary: Self::primary(site) }
     }
 
     fn primary(site: &Site) -> (String, String) {
         ["server", "token"].map(|key| site.works(&format!("leaseward service get primary -o field=.{key}"))).into()
     }
 
-    async fn check(&mut self, site: &Site, step: &str) {
+    async fn check(&self, site: &Site, step: &str) {
         let renew = etcd_call(self.etcd, "etcd.token", "lease/keepalive", r#"{"ID": 7}"#);
         site.until(&format!("{renew} | grep '\"TTL\":\"60\"'")).await;
         assert_eq!(site.works("leaseward kv get held"), "yes", "{step}");
@@ -178,15 +176,12 @@ impl LaterWorkload {
         assert_eq!(Self::primary(site), self.primary, "{step}");
 
         site.fails("leaseward timer run fails", "LW0390");
-        // With problems, all further failures belong to one, which is announced once.
-        self.failed_runs += usize::from(!self.is_announced);
-        self.is_announced |= self.has_problems || step == "finish";
     }
 
-    /// Checks that the backlog has kept the notifications of both releases, in order.
+    /// Checks that the backlog has kept its notification. All failed runs belong to one problem, which is announced once.
     async fn finish(self, site: &Site) {
         site.works("touch open");
-        site.until(&format!("uniq delivered >&2; test \"$(uniq delivered)\" = \"$(seq {})\"", self.failed_runs)).await;
+        site.until("uniq delivered >&2; test \"$(uniq delivered)\" = 1").await;
     }
 }
 
@@ -201,9 +196,9 @@ async fn check_version(site: &Site, upgraded: &str, nodes: &[&str]) {
     }
 }
 
-/// Upgrades a TLS cluster from c21254e2 or a later release. `database` holds the flags for PostgreSQL, if any.
-async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
-    let Some(released) = released(release) else { return };
+/// Upgrades a TLS cluster. `database` holds the flags for PostgreSQL, if any.
+async fn upgrade_site(database: &str, nodes: &[&str]) {
+    let Some(released) = released(0) else { return };
     let mut site = Site::new();
     site.set_binary(&released);
     site.lease_ttl = "15s";
@@ -218,13 +213,13 @@ async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
     let all_vote = format!("leaseward status | grep -cE '(leader|voter) +● up' | grep -x {}", nodes.len());
     site.until(&all_vote).await;
     site.works("for machine in m1 m2; do leaseward machine label $machine zone=east; done");
-    let mut later = if release == "c21254e2" { None } else { Some(LaterWorkload::start(&mut site, release).await) };
+    let data = DataWorkload::start(&mut site).await;
     site.works(WORKLOAD);
     let program = site.program("program", "holder:job").await;
     let lease = program.lease("job").expect("a name").ttl(WAIT_MAX / 4).acquire().await.expect("granted");
     let instances = "leaseward server get web -o field=.pid; leaseward service get queue -o field=.token";
     let before = site.works(instances);
-    let mut check = async |site: &Site, step: &str| {
+    let check = async |site: &Site, step: &str| {
         let rendered = site.works(&format!(
             "echo '{step} {{{{ labels.zone }}}}' >tree/step.tmpl
             (leaseward config publish app --from tree; leaseward timer run on-m1; leaseward timer run on-m2
@@ -233,9 +228,7 @@ async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
         ));
         assert_eq!(rendered, format!("{step} east\n{step} east"));
         assert_eq!((site.works(instances), lease.check()), (before.clone(), Ok(())), "{step}");
-        if let Some(later) = &mut later {
-            later.check(site, step).await;
-        }
+        data.check(site, step).await;
     };
     check(&site, "released").await;
 
@@ -243,7 +236,8 @@ async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
     site.set_binary(&binary());
     for name in [&["m1"], nodes, &["finish", "m2"]].concat() {
         if name == "finish" {
-            site.works("leaseward node upgrade --finish");
+            site.works("leaseward status -o json | grep upgrade_unfinished; leaseward node upgrade --finish");
+            site.works("leaseward status | grep 'upgrade m2 (.*) to release'");
         } else {
             site.stop(name);
             site.start(name);
@@ -256,62 +250,55 @@ async fn upgrade_site(release: &str, database: &str, nodes: &[&str]) {
     check(&site, "released command line").await;
     site.works("leaseward policy set concurrent_starts=5; leaseward server move web --to m2");
     site.until("leaseward service ls | grep '^queue .* active .* m2'").await;
-    if let Some(later) = later {
-        later.finish(&site).await;
+    data.finish(&site).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_raft_nothing_restarts() {
+    upgrade_site("", &["n1", "n2", "n3"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_postgres_nothing_restarts() {
+    let Some(postgres) = Postgres::new().await else { return };
+    upgrade_site(&format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn older_peer_is_refused_until_the_cluster_has_gone_through_the_previous_release() {
+    let Some((older, previous)) = released(1).zip(released(0)) else { return };
+    let mut site = Site::new();
+    site.set_binary(&older);
+    site.init("").await;
+    for node in ["n2", "n3"] {
+        site.join(node, "voter").await;
     }
-}
+    site.until_three_vote("n1").await;
+    let log = "cat n3/VERSION n3/identity n3/wal/*.log | cksum";
+    site.stop("n3");
+    let before = site.works(log);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_c21254e2_on_raft_nothing_restarts() {
-    upgrade_site("c21254e2", "", &["n1", "n2", "n3"]).await;
-}
+    site.set_binary(&binary());
+    site.fails("timeout 60 leaseward agent --config n3.toml", "LW0618");
+    assert_eq!(site.works(log), before);
+    site.set_binary(&older);
+    site.start("n3");
+    site.until_three_vote("n1").await;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_c21254e2_on_postgres_nothing_restarts() {
-    let Some(postgres) = Postgres::new().await else { return };
-    upgrade_site("c21254e2", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_07c39ee1_on_raft_nothing_restarts() {
-    upgrade_site("07c39ee1", "", &["n1", "n2", "n3"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_07c39ee1_on_postgres_nothing_restarts() {
-    let Some(postgres) = Postgres::new().await else { return };
-    upgrade_site("07c39ee1", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_9a650033_on_raft_nothing_restarts() {
-    upgrade_site("9a650033", "", &["n1", "n2", "n3"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_9a650033_on_postgres_nothing_restarts() {
-    let Some(postgres) = Postgres::new().await else { return };
-    upgrade_site("9a650033", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_14e99d1f_on_raft_nothing_restarts() {
-    upgrade_site("14e99d1f", "", &["n1", "n2", "n3"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_14e99d1f_on_postgres_nothing_restarts() {
-    let Some(postgres) = Postgres::new().await else { return };
-    upgrade_site("14e99d1f", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_3936adf4_on_raft_nothing_restarts() {
-    upgrade_site("3936adf4", "", &["n1", "n2", "n3"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_3936adf4_on_postgres_nothing_restarts() {
-    let Some(postgres) = Postgres::new().await else { return };
-    upgrade_site("3936adf4", &format!("--pg {}", postgres.url()), &["n1", "n2"]).await;
+    // The operator does not finish the first upgrade, so the first node of this release does.
+    let restart = async |site: &mut Site, node: &str| {
+        site.stop(node);
+        site.start(node);
+        site.until("leaseward wait cluster=healthy").await;
+    };
+    site.set_binary(&previous);
+    for node in ["n1", "n2", "n3"] {
+        restart(&mut site, node).await;
+    }
+    site.set_binary(&binary());
+    for node in ["n1", "n2", "n3"] {
+        restart(&mut site, node).await;
+        site.until(&format!("leaseward status -o json | grep 'feature level {PREVIOUS_LEVEL} of'")).await;
+    }
+    site.works("leaseward node upgrade --finish");
 }
