@@ -10,7 +10,7 @@ use leaseward_os::TaskSet;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{NodeStatus, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_raft::{NodeId, NodeInfo, Replica, VotingEligibility, network_allowance};
+use leaseward_raft::{NodeId, NodeInfo, Replica, VotingEligibility};
 use leaseward_state::machine::{NodeHealth, NodeHealthPoll};
 use leaseward_state::poll::Respond;
 use leaseward_state::rules::SafetyRule;
@@ -105,7 +105,7 @@ impl Survey {
         let leader = survey.nodes.iter().find(|node| node.leads).and_then(|node| node.response.status.as_ref());
         let (newest, committed) = leader.map(|(status, _)| (status.last_index, status.applied_index)).unzip();
         let has_log = replica.leasing().database.is_none() && !SafetyRule::VoterBehind.is_disabled();
-        let deadline = Instant::now() + SURVEY_TIMEOUT + network_allowance(replica);
+        let deadline = Instant::now() + SURVEY_TIMEOUT + replica.network_allowance();
         loop {
             for node in &mut survey.nodes {
                 let last_index = node.response.status.as_ref().map(|(status, _)| status.last_index);

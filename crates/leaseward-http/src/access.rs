@@ -22,7 +22,6 @@ use axum::http::{Extensions, HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use leaseward_raft::net::origin::Origin;
-use leaseward_raft::network_allowance;
 use leaseward_raft::tls::tokens::{
     Bearer, {self},
 };
@@ -242,7 +241,7 @@ async fn authorization_state(api: &Api, needs_leader: bool, reads_log: bool) -> 
         return Ok(local);
     }
     let now = if !needs_leader {
-        match timeout(FIRST_READ_TIMEOUT + network_allowance(&api.replica), api.read_linearizable()).await {
+        match timeout(FIRST_READ_TIMEOUT + api.replica.network_allowance(), api.read_linearizable()).await {
             Ok(Ok(now)) => now,
             // Its response would include entries that are not applied yet, so the tokens in those count.
             _ if reads_log => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_core::internal::problems::database_risks;
-use leaseward_raft::{Replica, network_allowance};
+use leaseward_raft::Replica;
 use leaseward_state::{Code, State};
 
 use crate::limits::STATUS_READ_WITHIN;
@@ -31,7 +31,7 @@ pub(crate) fn local(replica: &Replica, state: &State) -> Leasing {
 pub(crate) fn status_read_timeout(replica: &Replica) -> std::time::Duration {
     let own = replica.leasing();
     let commits = if own.problem.is_some() { Default::default() } else { 2 * own.commit_allowance };
-    STATUS_READ_WITHIN + network_allowance(replica).max(commits)
+    STATUS_READ_WITHIN + replica.network_allowance().max(commits)
 }
 
 /// Adds the database's problem to an error that it explains. The code stays: clients retry and change nodes by it.

@@ -38,7 +38,6 @@ pub use replica::membership::readiness::NotReadyReason;
 pub use replica::membership::sites::Site;
 pub use replica::restore::peers::Peers;
 pub use replica::restore::unfinished::{AWAITS_INIT, OldNode};
-pub use replica::stats::{bulk_bytes_sent, network_allowance, set_renewal_gap, set_unreachable};
 pub use replica::survivor::peers_of;
 pub use replica::unopened::refuse_peers;
 pub use replica::{Replica, Start, StartError, StartOptions};

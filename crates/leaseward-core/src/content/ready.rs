@@ -9,7 +9,6 @@
 use std::sync::Arc;
 
 use leaseward_os::spawn_blocking;
-use leaseward_raft::network_allowance;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
@@ -72,7 +71,7 @@ impl QuorumContent {
             _ => None,
         };
         if let Some(change) = &change {
-            if change.fits_entry(network_allowance(&self.replica)) {
+            if change.fits_entry(self.replica.network_allowance()) {
                 self.check_manifest(Arc::clone(&next), old_manifest).await?;
                 self.make_inline_durable(&next).await?;
                 let base = base.flatten().map_or(0, |(number, _)| number);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use leaseward_os::TaskSet;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{Purpose, RpcRequest};
-use leaseward_raft::{NodeId, Replica, set_unreachable};
+use leaseward_raft::{NodeId, Replica};
 use tokio::time::sleep;
 
 use crate::limits::LOCAL_CHECK_INTERVAL;
@@ -29,7 +29,7 @@ pub async fn watch_links(replica: Replica) {
         }
         peers.retain(|peer| *peer != replica.node());
         unreachable.retain(|peer| peers.contains(peer));
-        set_unreachable(&replica, unreachable.clone());
+        replica.set_unreachable(unreachable.clone());
 
         // Each peer has its own pace, so a silent one delays no other.
         for peer in peers {

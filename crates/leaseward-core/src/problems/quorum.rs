@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
+use leaseward_raft::Replica;
 use leaseward_raft::runtime::background::blocking;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::disk::sync_names;
-use leaseward_raft::{Replica, set_renewal_gap};
 use leaseward_state::notify::{Notification, QuorumLoss, RenewalGap, is_new_loss};
 use leaseward_state::{Revision, State, UnixMillis};
 use tokio::sync::watch;
@@ -97,10 +97,7 @@ async fn probe(replica: &Replica, saved: Option<(u64, Revision)>, renewed: &watc
         let renewal = async {
             while replica.renew(Vec::new()).await.is_none() {
                 if let Some((began, after)) = last {
-                    set_renewal_gap(
-                        replica,
-                        RenewalGap { began_ago_ms: now() - began, after, ..RenewalGap::default() },
-                    );
+                    replica.set_renewal_gap(RenewalGap { began_ago_ms: now() - began, after, ..RenewalGap::default() });
                 }
                 sleep(RETRY_AFTER).await;
             }
@@ -115,7 +112,7 @@ async fn probe(replica: &Replica, saved: Option<(u64, Revision)>, renewed: &watc
         }
         let (began, ended, after, ended_as_leader) = latest.unwrap_or((at, at, revision, false));
         let gap = RenewalGap { began_ago_ms: at - began, ended_ago_ms: Some(at - ended), after, ended_as_leader };
-        set_renewal_gap(replica, gap);
+        replica.set_renewal_gap(gap);
 
         last = Some((at, revision));
         renewed.send_replace((wall_millis(), revision));

@@ -12,7 +12,6 @@ use axum::http::{Extensions, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::unfold;
 use leaseward_core::internal::problems::Survey;
-use leaseward_raft::network_allowance;
 use leaseward_state::Command;
 use leaseward_state::audit::Action;
 use leaseward_state::propose::Propose;
@@ -102,7 +101,7 @@ async fn record_download(api: &Api, extensions: &Extensions) {
     let audit_record = Command::Note(Action { action: "download_backup".to_owned(), object: "cluster".to_owned() });
     if !matches!(
         timeout(
-            AUDIT_TIMEOUT + network_allowance(&api.replica),
+            AUDIT_TIMEOUT + api.replica.network_allowance(),
             api.replica.propose(audit_record.by(principal.clone()).into())
         )
         .await,

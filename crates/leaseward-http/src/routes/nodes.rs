@@ -4,8 +4,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use leaseward_core::internal::problems::Survey;
+use leaseward_raft::NodeId;
 use leaseward_raft::net::wire::{MemberChange, RpcResponse};
-use leaseward_raft::{NodeId, network_allowance};
 use leaseward_state::Code;
 use tokio::time::timeout;
 use utoipa_axum::router::OpenApiRouter;
@@ -121,7 +121,7 @@ async fn finish_upgrade(
 async fn retire(api: &Api, write: &Write, force: bool, removal: MemberChange) -> Result<StatusCode, Fault> {
     if !force {
         // The removal may be what repairs a cluster that cannot serve reads, so the local state has to do then.
-        timeout(STATUS_READ_WITHIN + network_allowance(&api.replica), api.read_linearizable()).await.ok();
+        timeout(STATUS_READ_WITHIN + api.replica.network_allowance(), api.read_linearizable()).await.ok();
         api.replica.check_removal(&removal).map_err(|refusal| needs_force(&refusal))?;
     }
     change(api, write, removal).await

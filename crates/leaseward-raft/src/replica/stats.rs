@@ -64,26 +64,26 @@ impl Replica {
     pub fn fsync_p99_us(&self) -> Option<u64> {
         self.parts.view.log_store().writer().sync_times.recent_p99_us()
     }
-}
 
-/// Replaces a node's latest period without a leader, which its peers request.
-pub fn set_renewal_gap(replica: &Replica, gap: RenewalGap) {
-    replica.parts.health.reported().renewal_gap = Some(gap);
-}
+    /// Replaces this node's latest period without a leader, which its peers request.
+    pub fn set_renewal_gap(&self, gap: RenewalGap) {
+        self.parts.health.reported().renewal_gap = Some(gap);
+    }
 
-/// Replaces the list of the voters that a node cannot reach, which its peers request.
-pub fn set_unreachable(replica: &Replica, voters: Vec<crate::NodeId>) {
-    replica.parts.health.reported().unreachable = voters;
-}
+    /// Replaces the list of the voters that this node cannot reach, which its peers request.
+    pub fn set_unreachable(&self, voters: Vec<crate::NodeId>) {
+        self.parts.health.reported().unreachable = voters;
+    }
 
-/// Returns the time that a timeout adds for the network, if the request may involve any of a node's peers.
-#[must_use]
-pub fn network_allowance(replica: &Replica) -> std::time::Duration {
-    crate::net::allowance(replica.parts.node.links().longest_round_trip())
-}
+    /// Returns the time that a timeout adds for the network, if the request may involve any of this node's peers.
+    #[must_use]
+    pub fn network_allowance(&self) -> std::time::Duration {
+        crate::net::allowance(self.parts.node.links().longest_round_trip())
+    }
 
-/// Returns a counter of the config content and snapshots that a node sends to its peers. It may restart at any time.
-#[must_use]
-pub fn bulk_bytes_sent(replica: &Replica) -> u64 {
-    replica.parts.node.links().bulk_bytes_sent()
+    /// Returns a counter of the config content and snapshots that this node sends to its peers. It may restart at any time.
+    #[must_use]
+    pub fn bulk_bytes_sent(&self) -> u64 {
+        self.parts.node.links().bulk_bytes_sent()
+    }
 }

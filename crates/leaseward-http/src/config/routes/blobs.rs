@@ -7,7 +7,6 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use leaseward_raft::bulk_bytes_sent;
 use leaseward_state::{Code, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::frame;
@@ -35,7 +34,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 /// A publish returns once a majority of the voters has its content. While this counter grows, it is still in progress.
 #[utoipa::path(get, path = "/v1/blobs/replication", responses((status = 200, body = Replication)))]
 async fn replication(State(api): State<Api>, Params(NoParams {}): Params<NoParams>) -> Json<Replication> {
-    Json(Replication { sent_bytes: bulk_bytes_sent(&api.replica) })
+    Json(Replication { sent_bytes: api.replica.bulk_bytes_sent() })
 }
 
 /// The progress of a node's transfers to other nodes.
