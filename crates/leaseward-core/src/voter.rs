@@ -69,7 +69,7 @@ impl Voter {
         Box::pin(async move {
             let store = open_store(&settings.data.join("blobs"))?;
             let settings_data = settings.data.clone();
-            let replica = Replica::start_with(settings, start, options).await.map_err(|error| start_error(&error))?;
+            let replica = Replica::start(settings, start, options).await.map_err(|error| start_error(&error))?;
             // They hold private config files, and the output of hooks.
             for dir in ["blobs", FENCE_DIR].map(|name| settings_data.join(name)) {
                 restrict_dir(&dir, 0o700).map_err(|error| Error::Start {

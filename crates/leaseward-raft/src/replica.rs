@@ -85,7 +85,7 @@ pub enum Start {
     },
 }
 
-/// Further choices for [`Replica::start_with`].
+/// Further choices for [`Replica::start`].
 #[derive(Clone, Default)]
 pub struct StartOptions {
     /// The node's TLS credentials. Until it is enrolled, and without them, [`Settings::transport`](crate::Settings)
@@ -358,7 +358,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let address = leaseward_test_support::ports::free_address();
         let settings = crate::Settings { free_bytes_min: 0, ..crate::Settings::new("n1", dir.path(), address) };
-        let node = Replica::start(settings, crate::Start::Bootstrap).await.unwrap();
+        let node = Replica::start(settings, crate::Start::Bootstrap, crate::StartOptions::default()).await.unwrap();
         let ((release, released), (hang, hangs)) = (std::sync::mpsc::channel::<()>(), tokio::sync::oneshot::channel());
         let record = Record::new(RecordKind::Committed, crate::codec::encode(&None::<u64>));
         node.parts

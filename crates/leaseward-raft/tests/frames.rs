@@ -8,7 +8,7 @@ use leaseward_raft::codec::{self, ENVELOPE_BYTES, Kind};
 use leaseward_raft::limits::{BULK_FRAME_BYTES_MAX, FRAME_BYTES_MAX, HELLO_BYTES_MAX, IN_TRANSIT_MAX};
 use leaseward_raft::net::frame::{self, FrameError};
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
-use leaseward_raft::{Replica, Settings, Start, Timing};
+use leaseward_raft::{Replica, Settings, Start, StartOptions, Timing};
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, Reply};
 use tempfile::TempDir;
@@ -35,7 +35,7 @@ impl Node {
             fatal: Arc::new(|reason| panic!("{reason}")),
             ..Settings::new("n", dir.path(), address)
         };
-        let replica = Replica::start(settings, Start::Bootstrap).await.expect("it starts");
+        let replica = Replica::start(settings, Start::Bootstrap, StartOptions::default()).await.expect("it starts");
         timeout(WAIT_MAX, replica.ready()).await.expect("it is ready");
         let node = Self { replica, address, _dir: dir };
         node.assert_healthy().await;

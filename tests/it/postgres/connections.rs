@@ -252,7 +252,7 @@ async fn an_upgraded_node_uses_plaintext_until_the_database_has_tls_and_never_ag
     let start = async |query: &str, feature_level| {
         let (mut settings, mut options) = (Settings::new("n1", dir.path(), address), StartOptions::default());
         (settings.feature_level, options.database) = (feature_level, Database::new(&format!("{url}{query}")).ok());
-        Replica::start_with(settings, Start::Bootstrap, options).await
+        Replica::start(settings, Start::Bootstrap, options).await
     };
     let commits = async |node: &Replica| {
         let open = || Command::OpenSession { name: "a".into(), ttl_ms: 60_000 }.into();

@@ -130,7 +130,7 @@ async fn a_copy_of_a_running_node_is_quarantined() {
     }
     let options = StartOptions { database: Some(Database::new(&postgres.url()).unwrap()), ..StartOptions::default() };
     let start = Start::Join { addresses: vec![lab.peer(0).to_string()], replace: false };
-    let copy = Replica::start_with(Settings::new("n2", copy, unused_address), start, options).await.unwrap();
+    let copy = Replica::start(Settings::new("n2", copy, unused_address), start, options).await.unwrap();
     let reason = tokio::time::timeout(WAIT_MAX, copy.ready_or_kept_out()).await.unwrap().unwrap_err();
     assert!(reason.contains("copied data directory"), "{reason}");
     copy.stop().await;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use leaseward_raft::limits::{BATCHES_IN_FLIGHT_MAX, PEER_PING_INTERVAL, SILENT_MAX, SNAPSHOT_CHUNK_BYTES};
 use leaseward_raft::net::frame;
 use leaseward_raft::net::wire::{MemberChange, Purpose, Renewal, Renewed, RpcRequest, RpcResponse};
-use leaseward_raft::{Replica, Settings, Start, Timing};
+use leaseward_raft::{Replica, Settings, Start, StartOptions, Timing};
 use leaseward_state::command::Acquire;
 use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::server::ServerSpec;
@@ -430,7 +430,7 @@ async fn clone_of_a_running_node_is_detected_and_the_original_continues() {
     nodes.link(victim, third, Link::Open);
     let listen = local();
     let settings = Settings { data: copied, listen, advertise: listen.to_string(), ..nodes.settings(victim) };
-    let copy = Replica::start(settings, Start::Bootstrap).await.expect("it starts");
+    let copy = Replica::start(settings, Start::Bootstrap, StartOptions::default()).await.expect("it starts");
     assert_eq!(copy.node(), nodes.node(victim).node());
     let reason = tokio::select! {
         () = copy.ready() => panic!("a clone is in service together with its original"),

@@ -124,7 +124,7 @@ async fn run(
     if let Backend::Database(model) = backend {
         options.database = Some(model.through(Arc::new(Route(AssertUnwindSafe(Arc::clone(&host))))));
     }
-    let replica = match Replica::start_with(settings, start, options).await {
+    let replica = match Replica::start(settings, start, options).await {
         Ok(replica) => replica,
         Err(error) => return host.die(&format!("{}: {error}", error.code())),
     };

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, Replica, Settings, Start, Timing};
+use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, Replica, Settings, Start, StartOptions, Timing};
 use leaseward_state::Command;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::delta::SharedBytes;
@@ -65,7 +65,7 @@ impl Voters {
         if i == 0 {
             self.first = peer.to_string();
         }
-        let replica = Replica::start(settings, start).await.unwrap();
+        let replica = Replica::start(settings, start, StartOptions::default()).await.unwrap();
         let store = Arc::new(BlobStore::open(&data.join("blobs")).unwrap());
         let content = QuorumContent::new(replica.clone(), store);
         replica.serve_blobs(blobs(i, &content));

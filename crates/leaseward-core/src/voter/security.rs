@@ -210,8 +210,7 @@ pub(super) async fn create_cluster(mut settings: Settings, tls: Tls, database: O
     (settings.listen, settings.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), WRITE_WITHIN);
     let (name, mut options) = (settings.name.clone(), StartOptions::default());
     (options.tls, options.database) = (Some(tls), database);
-    let replica =
-        Replica::start_with(settings, Start::Bootstrap, options).await.map_err(|error| start_error(&error))?;
+    let replica = Replica::start(settings, Start::Bootstrap, options).await.map_err(|error| start_error(&error))?;
     let (admin, path) = (Administrator::new(replica.clone(), name), files.dir.join("admin.token"));
     let secure = async {
         admin.create_admin_token(|token| save_token(&path, token).map_err(|error| file_error(&path, &error))).await?;

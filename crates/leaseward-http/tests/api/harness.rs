@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use leaseward_http::{Api, Base, Content, ContentError, Ready};
-use leaseward_raft::{BoxedFuture, Replica, Settings, Start};
+use leaseward_raft::{BoxedFuture, Replica, Settings, Start, StartOptions};
 use leaseward_state::command::OpenMachine;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Digest, Manifest};
@@ -195,7 +195,7 @@ impl Cluster {
                 0 => Start::Bootstrap,
                 _ => Start::Join { addresses: vec![peers[0].to_string()], replace: false },
             };
-            let replica = Replica::start(settings, start).await.unwrap();
+            let replica = Replica::start(settings, start, StartOptions::default()).await.unwrap();
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             addresses.push(listener.local_addr().unwrap());
             tokio::spawn(leaseward_http::serve(listener, Api::new(replica.clone(), Arc::clone(&content) as _)));

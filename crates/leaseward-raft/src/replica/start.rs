@@ -52,35 +52,10 @@ impl Replica {
     ///
     /// # Errors
     /// [`StartError`], with a stable code.
-    pub async fn start(settings: Settings, start: Start) -> Result<Self, StartError> {
-        Self::start_with_clock(settings, start, Box::new(KernelClock)).await
-    }
-
-    /// As [`Replica::start`], with a clock of the caller's for the sessions' deadlines.
-    ///
-    /// # Errors
-    /// [`StartError`], with a stable code.
-    pub fn start_with_clock(
-        settings: Settings,
-        start: Start,
-        clock: Box<dyn GrantClock>,
-    ) -> BoxedFuture<'static, Result<Self, StartError>> {
-        Self::launch(settings, start, StartOptions::default(), clock)
-    }
-
-    /// As [`Replica::start`], with TLS or cluster formation.
-    ///
-    /// # Errors
-    /// [`StartError`], with a stable code.
-    pub async fn start_with(settings: Settings, start: Start, options: StartOptions) -> Result<Self, StartError> {
-        Self::launch(settings, start, options, Box::new(KernelClock)).await
-    }
-
-    fn launch(
+    pub fn start(
         mut settings: Settings,
         start: Start,
         options: StartOptions,
-        clock: Box<dyn GrantClock>,
     ) -> BoxedFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             check_finished(&settings.data)?;
@@ -110,7 +85,7 @@ impl Replica {
             let listener = listen(&settings, &options).await?;
             let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster)
                 .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
-            let clock: Arc<dyn GrantClock> = Arc::from(clock);
+            let clock: Arc<dyn GrantClock> = Arc::new(KernelClock);
             let last_ack = LastLeaderAck::on(Arc::clone(&clock));
             let (opened, published, writer) =
                 open::stores(&settings, &data, &identity, &snapshots, last_ack, options.database.is_none()).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leaseward_raft::net::wire::{Appended, MemberChange, NodeStatus, Renewal, Renewed, RpcRequest, RpcResponse};
 use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
-use leaseward_raft::{Replica, Start, codec};
+use leaseward_raft::{Replica, Start, StartOptions, codec};
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, LeaseName, Reply, Request, RequestKey, Revision};
 use tokio::time::{Instant, sleep, timeout};
@@ -88,16 +88,24 @@ async fn leadership_transfers_and_a_voter_with_a_lost_disk_is_replaced() {
     let mut duplicate = cluster.settings(lost);
     (duplicate.data, duplicate.listen) = (cluster.dir.path().join("double"), free_address());
     let addresses = vec![cluster.addresses[leader].to_string()];
-    let refused = Replica::start(duplicate, Start::Join { addresses, replace: true }).await.err().expect("refused");
+    let refused = Replica::start(duplicate, Start::Join { addresses, replace: true }, StartOptions::default())
+        .await
+        .err()
+        .expect("refused");
     assert!(refused.code() == "LW0608" && refused.to_string().contains("is still running"), "{refused}");
     cluster.stop(lost).await;
     std::fs::remove_dir_all(cluster.settings(lost).data).expect("removed");
     let addresses = vec![cluster.addresses[leader].to_string()];
-    let refused =
-        Replica::start(cluster.settings(lost), Start::Join { addresses: addresses.clone(), replace: false }).await;
+    let refused = Replica::start(
+        cluster.settings(lost),
+        Start::Join { addresses: addresses.clone(), replace: false },
+        StartOptions::default(),
+    )
+    .await;
     assert_eq!(refused.err().map(|error| error.code().to_owned()).as_deref(), Some("LW0608"));
     let start = Start::Join { addresses, replace: true };
-    cluster.nodes[lost] = Some(Replica::start(cluster.settings(lost), start).await.expect("it starts"));
+    cluster.nodes[lost] =
+        Some(Replica::start(cluster.settings(lost), start, StartOptions::default()).await.expect("it starts"));
     let new_id = cluster.node(lost).node();
     assert_ne!(old_id, new_id, "a fresh id for a fresh disk");
     eventually("the new one votes and the old one is gone", || {

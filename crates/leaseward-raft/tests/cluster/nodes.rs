@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use leaseward_raft::{Replica, Settings, Start};
+use leaseward_raft::{Replica, Settings, Start, StartOptions};
 use leaseward_state::command::Acquire;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::ServerSpec;
@@ -70,7 +70,7 @@ impl Cluster {
             let addresses = vec![self.addresses[0].to_string()];
             Start::Join { addresses, replace: false }
         };
-        let replica = Replica::start(self.settings(i), start).await.expect("it starts");
+        let replica = Replica::start(self.settings(i), start, StartOptions::default()).await.expect("it starts");
         self.nodes[i] = Some(replica);
     }
 

@@ -4,7 +4,7 @@ use std::assert_matches;
 use std::sync::Arc;
 
 use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
-use leaseward_raft::{Replica, Settings, Start, StartError};
+use leaseward_raft::{Replica, Settings, Start, StartError, StartOptions};
 use leaseward_state::feature::{FEATURE_LEVEL, PREVIOUS_LEVEL};
 use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::server::{HeldMounts, ServerCommand};
@@ -36,7 +36,7 @@ async fn reaches(cluster: &Cluster, expected: u32) {
 /// Starts a stopped node with the release that supports this level.
 async fn start_with(cluster: &mut Cluster, i: usize, feature_level: u32) -> Result<(), StartError> {
     let settings = Settings { feature_level, fatal: Arc::new(|_| ()), ..cluster.settings(i) };
-    cluster.nodes[i] = Some(Replica::start(settings, Start::Bootstrap).await?);
+    cluster.nodes[i] = Some(Replica::start(settings, Start::Bootstrap, StartOptions::default()).await?);
     Ok(())
 }
 
@@ -52,7 +52,10 @@ async fn refused_join(cluster: &Cluster, feature_level: u32) -> StartError {
     let data = cluster.dir.path().join("stranger");
     let joiner = Settings { feature_level, ..Settings::new("stranger", data, crate::nodes::free_address()) };
     let addresses = vec![cluster.addresses[cluster.leader().await].to_string()];
-    Replica::start(joiner, Start::Join { addresses, replace: false }).await.err().expect("refused")
+    Replica::start(joiner, Start::Join { addresses, replace: false }, StartOptions::default())
+        .await
+        .err()
+        .expect("refused")
 }
 
 /// Returns a running cluster of a release before the previous one, whose nodes have all applied its level.

@@ -56,7 +56,7 @@ impl Cluster {
         let tls = Tls::open(TlsFiles::in_dir(dir.path().join("n1")), false).expect("no files yet");
         let options = StartOptions { tls: Some(tls.clone()), ..StartOptions::default() };
         let settings = Settings { propose_within: WAIT_MAX, ..Settings::new("n1", dir.path().join("data"), listen) };
-        let replica = Replica::start_with(settings, Start::Bootstrap, options).await.expect("it starts");
+        let replica = Replica::start(settings, Start::Bootstrap, options).await.expect("it starts");
         let ca = Signer::generate().expect("a CA");
         let pinned = ClientTls::pinned(ca.authority().id);
         let trust = Trust { mode: TlsMode::Require, lifetime_ms: 86_400_000, ..Trust::default() };

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use leaseward_raft::storage::identity::DataDir;
-use leaseward_raft::{Replica, Settings, Start};
+use leaseward_raft::{Replica, Settings, Start, StartOptions};
 
 /// A sole voter is elected well within this time.
 const WAIT_MAX: Duration = Duration::from_secs(20);
@@ -72,7 +72,9 @@ async fn interrupted_bootstrap_resumes_and_runs_once() {
     let at = occupied.local_addr().expect("bound");
     let settings = |at| Settings::new("n", dir.path(), at);
     let free = "127.0.0.1:0".parse().expect("an address");
-    let Err(refused) = Replica::start(settings(at), Start::Bootstrap).await else { panic!("the port is in use") };
+    let Err(refused) = Replica::start(settings(at), Start::Bootstrap, StartOptions::default()).await else {
+        panic!("the port is in use")
+    };
     assert_eq!(refused.code(), "LW0600");
     let claimed = DataDir::open(dir.path()).expect("free").identity().expect("it is a node's").clone();
 
@@ -83,7 +85,8 @@ async fn interrupted_bootstrap_resumes_and_runs_once() {
         tokio::time::timeout(WAIT_MAX, leads).await.is_ok_and(|leads| leads.is_ok())
     };
     for _ in 0..2 {
-        let replica = Replica::start(settings(free), Start::Bootstrap).await.expect("it starts");
+        let replica =
+            Replica::start(settings(free), Start::Bootstrap, StartOptions::default()).await.expect("it starts");
         assert!(leads(&replica).await, "the bootstrap never finished");
         assert_eq!(replica.cluster(), claimed.cluster);
         replica.stop().await;
@@ -97,7 +100,7 @@ async fn interrupted_bootstrap_resumes_and_runs_once() {
 async fn node_refuses_to_start_on_unreadable_data() {
     let dir = tempfile::tempdir().expect("a directory");
     let settings = || Settings::new("n", dir.path(), "127.0.0.1:0".parse().expect("an address"));
-    let start = async || match Replica::start(settings(), Start::Bootstrap).await {
+    let start = async || match Replica::start(settings(), Start::Bootstrap, StartOptions::default()).await {
         Ok(_) => panic!("it started"),
         Err(error) => error.code().to_owned(),
     };

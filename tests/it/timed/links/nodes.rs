@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use leaseward_raft::{Replica, Settings, Start, Timing};
+use leaseward_raft::{Replica, Settings, Start, StartOptions, Timing};
 use leaseward_state::propose::Propose as _;
 use leaseward_tests::relay::{Link, Relay, Source};
 use leaseward_tests::{WAIT_MAX, eventually, free_port};
@@ -65,7 +65,8 @@ impl Nodes {
     pub(super) async fn start_node(&mut self, i: usize) {
         let join = || Start::Join { addresses: vec![self.advertised[0].to_string()], replace: false };
         let start = if i == 0 { Start::Bootstrap } else { join() };
-        self.nodes[i] = Some(Replica::start(self.settings(i), start).await.expect("it starts"));
+        self.nodes[i] =
+            Some(Replica::start(self.settings(i), start, StartOptions::default()).await.expect("it starts"));
     }
 
     pub(super) async fn stop_node(&mut self, i: usize) {

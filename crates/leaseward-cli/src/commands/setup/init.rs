@@ -163,7 +163,7 @@ async fn create(
     if let Some(database) = database {
         database::prepare(database).await?;
     }
-    let replica = Replica::start_with(node, Start::Bootstrap, options).await;
+    let replica = Replica::start(node, Start::Bootstrap, options).await;
     let replica = replica.map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
 
     let secured = async {
