@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use super::*;
 
 fn scan_cached(directory: &Path, cache_path: &Path) -> Result<Scanned> {
-    ScanRules::new(false, &[]).scan(directory, Some(cache_path), &|_| true)
+    ScanRules::new(false, Links::Inside).scan(directory, Some(cache_path), &|_| true)
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use expect_test::expect;
+use leaseward_state::config::links::Links;
 use leaseward_state::config::{Digest, Manifest};
 use rustix::fs::setxattr;
 use tempfile::TempDir;
@@ -51,7 +52,8 @@ impl Fixture {
     }
 
     fn publish(&mut self) -> Manifest {
-        let scanned = ScanRules::new(true, &[]).scan(&self.temp.path().join("source"), None, &|_| true).unwrap();
+        let scanned =
+            ScanRules::new(true, Links::Inside).scan(&self.temp.path().join("source"), None, &|_| true).unwrap();
         self.chunks.extend(scanned.digests().map(|digest| (digest, scanned.read(digest).unwrap())));
         scanned.manifest().clone()
     }
@@ -214,7 +216,8 @@ fn manifest_encodes_attributes_and_refuses_invalid_ones() {
 fn attributes_over_the_limit_are_refused_at_publish() {
     let Some(fixture) = Fixture::new() else { return };
     fixture.set("source/a", "user.large", &vec![b'x'; XATTR_BYTES_MAX]);
-    let error = ScanRules::new(true, &[]).scan(&fixture.temp.path().join("source"), None, &|_| true).unwrap_err();
+    let error =
+        ScanRules::new(true, Links::Inside).scan(&fixture.temp.path().join("source"), None, &|_| true).unwrap_err();
     assert_eq!(error.code(), "LW0804", "{error}");
 }
 

@@ -3,6 +3,8 @@
 use std::assert_matches;
 use std::fs;
 
+use leaseward_state::config::links::Links;
+
 use super::tests::{Chunks, Fixture, published};
 use super::*;
 
@@ -44,7 +46,9 @@ fn failed_switch_is_undone() {
         } else {
             block_file(&fixture);
         }
-        let before = crate::ScanRules::new(false, &[]).scan(&fixture.dirs.target, None, &|path| path != STAGE).unwrap();
+        let before = crate::ScanRules::new(false, Links::Inside)
+            .scan(&fixture.dirs.target, None, &|path| path != STAGE)
+            .unwrap();
         in_place.switch().unwrap_err();
         assert_eq!(crate::scan(&fixture.dirs.target).unwrap().manifest(), before.manifest());
         assert_eq!(in_place.live().unwrap().version, 1);
