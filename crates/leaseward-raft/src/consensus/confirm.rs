@@ -164,7 +164,7 @@ impl Rounds {
         // The leader records its own acknowledgement too: the next election may share no other voter with this round.
         let confirmed = now == vote
             && is_quorum(&after, &acks)
-            && self.log.promise().confirms(&vote, self.log.word(), renewed.as_deref());
+            && self.log.promised_vote().confirms(&vote, self.log.last_ack(), renewed.as_deref());
         confirmed.then_some(Term(vote.term))
     }
 
@@ -173,7 +173,7 @@ impl Rounds {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let vote = Vote::from(metrics.vote);
-        let leads = vote.committed && vote.node == self.node && self.log.promise().allows(&vote);
+        let leads = vote.committed && vote.node == self.node && self.log.promised_vote().allows(&vote);
         let membership = metrics.membership_config.membership();
         leads.then(|| (vote, membership.into()))
     }

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - An entry is reported as flushed after its sync, except on a leader (`log_sync.rs`). It is readable at once.
-//! - [`Promise`] is raised before a vote is written, so an older term is never confirmed after a newer vote may
+//! - [`PromisedVote`] is raised before a vote is written, so an older term is never confirmed after a newer vote may
 //!   have been granted (rule R2).
 //! - The acknowledgement time is recorded before an entry is written, and before a confirmation is granted (rule
 //!   R4).
@@ -42,9 +42,9 @@ const DECODED_ENTRIES: u64 = 8;
 
 /// The newest vote that this node has given or is about to give.
 #[derive(Debug, Clone, Default)]
-pub struct Promise(Arc<Mutex<Option<Vote>>>);
+pub struct PromisedVote(Arc<Mutex<Option<Vote>>>);
 
-impl Promise {
+impl PromisedVote {
     /// Returns whether this node has given no vote, and is giving none, in a later term than `vote`, or to another
     /// leader in the same term.
     #[must_use]
@@ -53,7 +53,7 @@ impl Promise {
         is_allowed(*promised, vote)
     }
 
-    /// Like [`Promise::allows`]. If the vote is allowed, also records the acknowledgement for the renewed sessions
+    /// Like [`PromisedVote::allows`]. If the vote is allowed, also records the acknowledgement for the renewed sessions
     /// ([`LastLeaderAck::give`]) before a newer vote can be promised.
     #[must_use]
     pub fn confirms(&self, vote: &Vote, last_ack: &LastLeaderAck, renewed: Option<&[SessionId]>) -> bool {
@@ -67,14 +67,14 @@ impl Promise {
 
     pub(crate) fn raise(&self, vote: Vote) {
         let mut promised = self.0.lock().expect("lock is not poisoned");
-        if promised.is_none_or(|promise| (promise.term, promise.node) < (vote.term, vote.node)) {
+        if promised.is_none_or(|promised_vote| (promised_vote.term, promised_vote.node) < (vote.term, vote.node)) {
             *promised = Some(vote);
         }
     }
 }
 
 fn is_allowed(promised: Option<Vote>, vote: &Vote) -> bool {
-    promised.is_none_or(|promise| (promise.term, promise.node) <= (vote.term, vote.node))
+    promised.is_none_or(|promised_vote| (promised_vote.term, promised_vote.node) <= (vote.term, vote.node))
 }
 
 #[derive(Clone)]
@@ -110,9 +110,9 @@ struct Index {
 
 /// Reads positions that are spread over a log.
 #[derive(Clone, Default)]
-pub(crate) struct Landmarks(Arc<Mutex<Index>>);
+pub(crate) struct LogSamples(Arc<Mutex<Index>>);
 
-impl Landmarks {
+impl LogSamples {
     /// Returns the positions of the last entry, and of those 1, 2, 4, 8 and so on before it.
     pub(crate) fn read(&self) -> Vec<LogPosition> {
         let slots = &self.0.lock().expect("lock is not poisoned").slots;
@@ -137,7 +137,7 @@ impl Landmarks {
 pub struct LogStore {
     writer: Arc<Writer>,
     index: Arc<Mutex<Index>>,
-    promise: Promise,
+    promised_vote: PromisedVote,
     last_ack: LastLeaderAck,
     sync: LogSync,
 }
@@ -146,9 +146,9 @@ impl LogStore {
     /// Returns the recovered log, to which `writer` appends.
     #[must_use]
     pub fn new(writer: Writer, recovered: Recovered) -> Self {
-        let promise = Promise::default();
+        let promised_vote = PromisedVote::default();
         if let Some(vote) = recovered.vote {
-            promise.raise(vote);
+            promised_vote.raise(vote);
         }
 
         let slots = recovered
@@ -168,7 +168,7 @@ impl LogStore {
             next_stamp: 1,
         };
         let (last_ack, sync) = Default::default();
-        Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, last_ack, sync }
+        Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promised_vote, last_ack, sync }
     }
 
     /// Returns the log, recording its acknowledgement times in the caller's tracker.
@@ -179,14 +179,14 @@ impl LogStore {
 
     /// Returns when this process last acknowledged a leader.
     #[must_use]
-    pub fn word(&self) -> &LastLeaderAck {
+    pub fn last_ack(&self) -> &LastLeaderAck {
         &self.last_ack
     }
 
     /// Returns the newest vote that this node has given or is about to give.
     #[must_use]
-    pub fn promise(&self) -> Promise {
-        self.promise.clone()
+    pub fn promised_vote(&self) -> PromisedVote {
+        self.promised_vote.clone()
     }
 
     /// Marks this node as not elected before the core starts, if it was the leader when it stopped. Returns whether it
@@ -206,8 +206,8 @@ impl LogStore {
         self.sync.waited()
     }
 
-    pub(crate) fn landmarks(&self) -> Landmarks {
-        Landmarks(Arc::clone(&self.index))
+    pub(crate) fn samples(&self) -> LogSamples {
+        LogSamples(Arc::clone(&self.index))
     }
 
     pub(crate) fn sync(&self) -> &LogSync {
@@ -466,7 +466,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let vote = Vote::from(*vote);
         // Rule R2: raise the promise first. Once the vote is on disk it may elect a new leader, and by then this node
         // must have stopped confirming the old one.
-        self.promise.raise(vote);
+        self.promised_vote.raise(vote);
         self.write_and_wait(Record::new(RecordKind::Vote, codec::encode(&vote)))
             .await
             .map_err(|error| failure(ErrorSubject::Vote, ErrorVerb::Write, &error))?;

@@ -36,7 +36,7 @@ use self::search::{BISECTED_ENTRIES_MIN, FollowerRoute, probes};
 use self::snapshot::{SnapshotSender, UnexpectedResponse};
 use crate::consensus::disk_speed::DiskSpeed;
 use crate::consensus::leader_contact::Ballots;
-use crate::consensus::log_store::{Landmarks, Promise};
+use crate::consensus::log_store::{LogSamples, PromisedVote};
 use crate::consensus::log_sync::{CoreMetrics, LogSync};
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::consensus::workers::Workers;
@@ -61,8 +61,8 @@ pub(crate) struct Network {
     pub(crate) links: Links,
     pub(crate) ballots: Ballots,
     pub(crate) outgoing: Outgoing,
-    pub(crate) promise: Promise,
-    pub(crate) landmarks: Landmarks,
+    pub(crate) promised_vote: PromisedVote,
+    pub(crate) samples: LogSamples,
     pub(crate) metrics: CoreMetrics,
     pub(crate) sync: LogSync,
     pub(crate) readers: Readers,
@@ -248,16 +248,16 @@ impl Peer {
         let Some((previous, last)) = previous.zip(last).filter(|_| self.agreed(vote) != previous) else {
             return Ok(Vec::new());
         };
-        let landmarks = if SafetyRule::QuickSearch.is_disabled() { Vec::new() } else { self.network.landmarks.read() };
+        let samples = if SafetyRule::QuickSearch.is_disabled() { Vec::new() } else { self.network.samples.read() };
         // Checked after the read, because a deposed leader's log may already follow its successor.
         self.check_leads(vote)?;
-        Ok(probes(previous, last, landmarks))
+        Ok(probes(previous, last, samples))
     }
 
     /// Fails once a newer vote is promised, which happens before the log changes.
     fn check_leads(&self, vote: Vote) -> Result<(), CallError> {
         let deposed = || CallError::Broken("this node is no longer the leader".to_owned());
-        self.network.promise.allows(&vote).ok_or_else(deposed)
+        self.network.promised_vote.allows(&vote).ok_or_else(deposed)
     }
 
     /// Returns whether openraft is reading on through a step of its search, although the follower has far more. Large

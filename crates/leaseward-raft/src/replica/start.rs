@@ -257,7 +257,7 @@ async fn start_core(
     bootstrap: bool,
 ) {
     let Parts { node, view, health, forwarder, members, server, .. } = &*parts;
-    let ballots = Ballots::of(opened.log.word().clone());
+    let ballots = Ballots::of(opened.log.last_ack().clone());
     let ((elect, elected), (announce, leadership)) = (watch::channel(None), watch::channel(None));
     let outgoing = health.outgoing.clone();
     let starter =

@@ -174,8 +174,8 @@ async fn openrafts_view_survives_a_restart_and_reads_from_disk() {
     let entries = log.try_get_log_entries(1..200).await.expect("readable");
     assert!(entries.iter().map(|entry| entry.log_id.index).eq(41..=95));
     assert_eq!(entries.last().expect("some").log_id, log_id(2, 95));
-    let promise = log.promise();
-    assert!(!promise.allows(&Vote { term: 1, node: 9, committed: true }), "the promise outlives a restart");
+    let promised_vote = log.promised_vote();
+    assert!(!promised_vote.allows(&Vote { term: 1, node: 9, committed: true }), "the promise outlives a restart");
 }
 
 #[tokio::test]
@@ -184,11 +184,11 @@ async fn unsynced_vote_is_promised_but_not_acknowledged() {
     let (writer, recovered, fatal) = start(&disk);
     let mut log = LogStore::new(writer, recovered);
     let old = Vote { term: 1, node: 2, committed: true };
-    assert!(log.promise().allows(&old));
+    assert!(log.promised_vote().allows(&old));
     disk.break_syncs(Some(5));
     log.save_vote(&openraft::Vote::new(2, 3)).await.expect_err("not durable");
     assert_eq!(fatal.load(Ordering::SeqCst), 1);
-    assert!(!log.promise().allows(&old), "rule R2: it may be on disk, so the old leader is not confirmed");
+    assert!(!log.promised_vote().allows(&old), "rule R2: it may be on disk, so the old leader is not confirmed");
     log.blocking_append([blank(2, 1)]).await.expect_err("nothing is acknowledged any more");
 }
 
@@ -197,12 +197,12 @@ async fn a_promise_allows_its_own_vote_and_newer_ones_only() {
     let (writer, recovered, _) = start(&SimDisk::default());
     let mut log = LogStore::new(writer, recovered);
     log.save_vote(&openraft::Vote::new(5, 2)).await.expect("durable");
-    let promise = log.promise();
+    let promised_vote = log.promised_vote();
     let vote = |term, node| Vote { term, node, committed: true };
     for (term, node, allowed) in [(5, 2, true), (6, 1, true), (5, 3, true), (5, 1, false), (4, 9, false)] {
-        assert_eq!(promise.allows(&vote(term, node)), allowed, "term {term} node {node}");
+        assert_eq!(promised_vote.allows(&vote(term, node)), allowed, "term {term} node {node}");
     }
     // An older vote never lowers it.
     log.save_vote(&openraft::Vote::new(3, 1)).await.expect("durable");
-    assert!(!promise.allows(&vote(4, 9)));
+    assert!(!promised_vote.allows(&vote(4, 9)));
 }

@@ -51,9 +51,9 @@ impl FollowerRoute {
 }
 
 /// Returns the positions to probe before the entries from after `previous` up to `last` are sent, newest first.
-/// `landmarks` are those of the leader's log. Returns none if the only entry is the newest, which is sent at once.
-pub(super) fn probes(previous: LogPosition, last: LogPosition, landmarks: Vec<LogPosition>) -> Vec<LogPosition> {
-    let mut positions: Vec<_> = landmarks.into_iter().filter(|at| at.index > previous.index).collect();
+/// `samples` are those of the leader's log. Returns none if the only entry is the newest, which is sent at once.
+pub(super) fn probes(previous: LogPosition, last: LogPosition, samples: Vec<LogPosition>) -> Vec<LogPosition> {
+    let mut positions: Vec<_> = samples.into_iter().filter(|at| at.index > previous.index).collect();
     if last.index == previous.index + 1 && positions.iter().all(|at| *at == last) {
         return Vec::new();
     }

@@ -56,8 +56,8 @@ async fn peer(links: Links, address: String) -> Peer {
         links,
         ballots,
         outgoing: Outgoing::default(),
-        promise: Promise::default(),
-        landmarks: Landmarks::default(),
+        promised_vote: PromisedVote::default(),
+        samples: LogSamples::default(),
         metrics: CoreMetrics::default(),
         sync: LogSync::default(),
         readers: Readers::default(),
@@ -142,7 +142,7 @@ async fn new_leader(last_index: u64) -> (Peer, Arc<Follower>) {
     let follower = Arc::new(Follower { last_index: last_index.into(), ..Follower::default() });
     tokio::spawn(listener::run(listener, Arc::clone(&follower)));
     let mut peer = peer(links(), address).await;
-    peer.network.landmarks = Landmarks::of((0..=2_000).map(at));
+    peer.network.samples = LogSamples::of((0..=2_000).map(at));
     (peer, follower)
 }
 
@@ -181,7 +181,7 @@ mod timed {
         tokio::spawn(listener::run(listener, Arc::new(Busy::default())));
         let mut peer = peer(links(), address).await;
         for (promised, is_sent) in [((3, 1), true), ((4, 2), false)] {
-            peer.network.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
+            peer.network.promised_vote.raise(openraft::Vote::new(promised.0, promised.1).into());
             let vote = openraft::Vote::new_committed(3, 1);
             let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
             let response = peer.append_entries(request, RPCOption::new(Duration::from_secs(20))).await;

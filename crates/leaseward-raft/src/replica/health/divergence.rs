@@ -141,7 +141,8 @@ impl Health {
         // A deposed leader may name entries of its successor, or entries that were never committed.
         let positions = positions.filter(|at| (at.term, at.node) <= (vote.term, vote.node));
         let contradiction = core.log.contradiction(applied, positions);
-        let Some(at) = contradiction.filter(|_| core.log.promise().allows(vote) && !broken(Rule::Committed)) else {
+        let Some(at) = contradiction.filter(|_| core.log.promised_vote().allows(vote) && !broken(Rule::Committed))
+        else {
             return Ok(());
         };
         let why = format!(

@@ -23,7 +23,7 @@ pub(super) async fn handle_vote(core: &RaftLog, vote: Vote, last: Option<LogPosi
             last: response.last_log_id.map(Into::into),
             granted: response.vote_granted,
             // Rule R4: read after the vote is promised, so that no older leader gets a later acknowledgement.
-            heard_ago: core.log.word().ago(),
+            heard_ago: core.log.last_ack().ago(),
         },
         Err(error) => failed(Code::Internal, error.to_string()),
     }
@@ -62,7 +62,7 @@ impl PeerServer {
     ) -> RpcResponse {
         self.view.peer_acks().learn(acknowledged);
         self.view.leader_contact().vote(vote);
-        let allowed = core.log.promise().confirms(vote, core.log.word(), renewed);
+        let allowed = core.log.promised_vote().confirms(vote, core.log.last_ack(), renewed);
         if allowed {
             self.view.leader_contact().leader();
         }
@@ -94,7 +94,7 @@ impl PeerServer {
         // A leader commits only what its own disk has (`log_sync.rs`).
         self.view.peer_acks().learn(committed.map(|at| (vote.node, at.index)).as_slice());
         // Recorded before the write: a slow local disk says nothing about the leader.
-        if vote.committed && core.log.promise().allows(&vote) {
+        if vote.committed && core.log.promised_vote().allows(&vote) {
             self.view.leader_contact().leader();
         }
 

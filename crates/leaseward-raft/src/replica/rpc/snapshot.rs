@@ -126,7 +126,7 @@ impl PeerServer {
         };
         self.snapshots.swap_received(Some((snapshot.path.clone(), head, state)));
         let snapshot = Snapshot { meta, snapshot: Box::new(snapshot) };
-        core.log.word().give_to_all();
+        core.log.last_ack().give_to_all();
         let installed = core.raft.install_full_snapshot(vote.into(), snapshot).await;
         self.snapshots.swap_received(None);
         match installed {
