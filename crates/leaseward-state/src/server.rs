@@ -121,14 +121,14 @@ const WATCHDOG_LATE_MS: u64 = 1_000;
 
 /// A machine's fencing capability at the time when an instance was started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FenceEarned {
+pub struct FenceCapability {
     /// The level.
     pub level: FenceLevel,
     /// The time-out of its watchdog, in milliseconds, if it has one.
     pub watchdog_ms: Option<u64>,
 }
 
-impl FenceEarned {
+impl FenceCapability {
     /// Returns how long the leader waits after expiry before it may grant again without a certificate, in milliseconds:
     /// the shortest grace period of the available levels from `required` up. `None` if the operator must decide.
     #[must_use]
@@ -284,7 +284,7 @@ pub struct Assignment {
     pub token: FencingToken,
     /// The machine's fencing capability at the time of the assignment. An agent that returns with more privileges does
     /// not strengthen the fence of an instance that was started earlier.
-    pub fence: FenceEarned,
+    pub fence: FenceCapability,
     /// The time of the assignment.
     pub at: UnixMillis,
     /// The reason for the assignment.
@@ -349,7 +349,7 @@ pub struct Expired {
     /// The expired token.
     pub token: FencingToken,
     /// The machine's fencing capability for this instance.
-    pub earned: FenceEarned,
+    pub earned: FenceCapability,
     /// The longest time until the instance's own deadline, in milliseconds: zero if the session expired, and its full
     /// TTL if it ended in another way. The grace period is added to this.
     pub wait_ms: u64,

@@ -6,7 +6,7 @@ use leaseward_raft::Replica;
 use leaseward_state::feature::PROOFS;
 use leaseward_state::notify::Problem;
 use leaseward_state::server::{
-    FenceEarned, HookStep, Placement, Server, Survivor, Wanted, fence_error, grace_runs, server_grace_ms,
+    FenceCapability, HookStep, Placement, Server, Survivor, Wanted, fence_error, grace_runs, server_grace_ms,
     stuck_instance,
 };
 use leaseward_state::{MachineName, ServerName, State};
@@ -117,7 +117,7 @@ fn missing_fence(state: &State, name: &ServerName, server: &Server) -> Option<Pr
 
     let lacks_watchdog = |earned| spec.effective_grace_ms(earned).is_none();
     let unguarded = machines.iter().filter(|(_, machine)| {
-        lacks_watchdog(FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms })
+        lacks_watchdog(FenceCapability { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms })
     });
     let unguarded: Vec<_> = unguarded.map(|(machine, _)| *machine).collect();
     let fix = match (&survivor, unguarded.split_first()) {

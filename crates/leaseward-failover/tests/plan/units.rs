@@ -9,7 +9,7 @@ use leaseward_state::machine::MachinePoll;
 use leaseward_state::order::Action;
 use leaseward_state::poll::Respond;
 use leaseward_state::server::{
-    FenceEarned, FenceLevel, InheritedTimeouts, Mount, ServerKind, ServerSpec, Wanted, server_grace_ms,
+    FenceCapability, FenceLevel, InheritedTimeouts, Mount, ServerKind, ServerSpec, Wanted, server_grace_ms,
 };
 use leaseward_state::unit::{ReportUnits, UnitStatus, UnitTimeouts, UnitsPoll, unit_wait};
 use leaseward_state::{Command, Reply, Revision, Term};
@@ -118,8 +118,9 @@ fn predictions_assume_that_a_new_unit_is_installed_and_use_its_grace() {
     let predictions = predict_deaths(&world.state, &[machine("m1")]);
     assert_eq!(predictions[0].to, Some(machine("m3")));
 
-    let grace =
-        |world: &World, level| server_grace_ms(&world.state, &server("web"), FenceEarned { level, watchdog_ms: None });
+    let grace = |world: &World, level| {
+        server_grace_ms(&world.state, &server("web"), FenceCapability { level, watchdog_ms: None })
+    };
     assert_eq!(
         [FenceLevel::F0, FenceLevel::F1, FenceLevel::F2].map(|it| grace(&world, it)),
         [None, Some(2_000), Some(500)]

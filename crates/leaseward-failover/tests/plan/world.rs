@@ -13,7 +13,7 @@ use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::policy::{Pause, Policy};
 use leaseward_state::server::{
-    Certificate, Exit, FenceEarned, FenceLevel, FenceProof, Placement, ServerSpec, ServerStatus, Wanted,
+    Certificate, Exit, FenceCapability, FenceLevel, FenceProof, Placement, ServerSpec, ServerStatus, Wanted,
 };
 use leaseward_state::session::Incarnation;
 use leaseward_state::{
@@ -300,7 +300,7 @@ impl World {
             }
             let Some(FenceProof::Grace(grace_ms)) = fence else { panic!("{command:?} without a proof") };
             let level = state.machine(&expired.machine).expect("it exists").profile.fence;
-            let earned = FenceEarned { level, watchdog_ms: None };
+            let earned = FenceCapability { level, watchdog_ms: None };
             let needed = server
                 .spec
                 .grace_ms

@@ -3,8 +3,8 @@
 use leaseward_core::internal::problems::is_reported_failed;
 pub(crate) use leaseward_core::internal::problems::{link_outage, status_text as status};
 use leaseward_state::server::{
-    FailoverTarget, FenceEarned, Placement, Readiness, Server, ServerStatus, Wanted, failure_of, is_pruned, retrying,
-    server_grace_ms,
+    FailoverTarget, FenceCapability, Placement, Readiness, Server, ServerStatus, Wanted, failure_of, is_pruned,
+    retrying, server_grace_ms,
 };
 use leaseward_state::standby::CheckKind;
 use leaseward_state::{MachineName, ServerName, State};
@@ -165,7 +165,7 @@ fn failure(failure: &leaseward_state::server::FailedAttempt) -> model::ServerFai
 fn worst_case(state: &State, name: &ServerName, machine: &MachineName) -> Option<Duration> {
     let machine = state.machine(machine)?;
     let ttl = state.session(machine.session?)?.ttl_ms;
-    let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
+    let earned = FenceCapability { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
     let grace = server_grace_ms(state, name, earned)?;
     Some(Duration::from_millis((ttl + ttl.div_ceil(500)).saturating_add(grace)))
 }

@@ -36,7 +36,7 @@ use leaseward_state::policy::{Pause, Policy};
 use leaseward_state::record::{Meta, Record, RecordKey, SessionRecord, SetRecord, StoredReply};
 use leaseward_state::server::{
     Announce, Assignment, Cause, Certificate, Connection, Destination, Exit, Expired, Failback, FailedAttempt,
-    FailoverTarget, FenceEarned, FenceLevel, FenceProof, FloatingAddress, HealthCheck, Hook, HookStep, ManagerKind,
+    FailoverTarget, FenceCapability, FenceLevel, FenceProof, FloatingAddress, HealthCheck, Hook, HookStep, ManagerKind,
     Mount, Placement, Probe, Readiness, ResourceLimits, RestartPolicy, Server, ServerSpec, ServerStatus, Wanted,
 };
 use leaseward_state::session::{Incarnation, Owner, SessionEnd};

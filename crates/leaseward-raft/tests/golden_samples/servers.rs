@@ -112,7 +112,7 @@ pub(crate) fn placements() -> Vec<Placement> {
             machine: machine(),
             session: SessionId(3),
             token: TOKEN,
-            fence: FenceEarned { level: FenceLevel::F2, watchdog_ms: Some(3) },
+            fence: FenceCapability { level: FenceLevel::F2, watchdog_ms: Some(3) },
             at: UnixMillis(4),
             cause: Cause::Started,
             status: ServerStatus::Ordered,
@@ -124,7 +124,7 @@ pub(crate) fn placements() -> Vec<Placement> {
         Placement::Expired(Expired {
             machine: machine(),
             token: TOKEN,
-            earned: FenceEarned { level: FenceLevel::F2, watchdog_ms: None },
+            earned: FenceCapability { level: FenceLevel::F2, watchdog_ms: None },
             wait_ms: 5,
             since: Revision(4),
             cause: Cause::MachineLost,

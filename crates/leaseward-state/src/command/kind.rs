@@ -8,7 +8,7 @@ use crate::config::links::Links;
 use crate::feature::{
     ANY_LINKS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SAFEGUARDS, SERVER_OPTIONS, TIMERS_AND_SERVICES,
 };
-use crate::server::{FenceEarned, FenceLevel};
+use crate::server::{FenceCapability, FenceLevel};
 use crate::tls::TlsChange;
 
 impl Command {
@@ -31,7 +31,7 @@ impl Command {
             Self::ReportProgram { session, .. } => Client(Some(*session)).command("report_program"),
 
             Self::OpenMachine(open) => {
-                let watchdog = FenceEarned { level: FenceLevel::F4, watchdog_ms: open.profile.watchdog_ms };
+                let watchdog = FenceCapability { level: FenceLevel::F4, watchdog_ms: open.profile.watchdog_ms };
                 let info = Agent(Some(&open.machine)).command("open_machine").opens(open.ttl_ms);
                 info.delays("the watchdog's grace period", watchdog.grace_ms(FenceLevel::F4))
             }

@@ -25,7 +25,7 @@ use crate::server::apply::failover_target::clear_failover_targets;
 use crate::server::apply::fence::prove_dead_on;
 use crate::server::apply::held_mounts::forget_failed_moves;
 use crate::server::apply::set_placement;
-use crate::server::{FenceEarned, FenceProof, Placement, Server};
+use crate::server::{FenceCapability, FenceProof, Placement, Server};
 use crate::session::apply::{finish_sessions, new_session};
 use crate::session::{Owner, Session, SessionEnd, check_ttl};
 use crate::state::capability::{Capability, Hooks};
@@ -178,7 +178,7 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
 /// Handles a machine whose profile changed during its session. Running servers get the weaker fencing of the two
 /// agents: the old agent's protection ends, and the new agent's does not cover them.
 fn update_profile(state: &mut State, name: &MachineName, machine: Machine) {
-    let now = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
+    let now = FenceCapability { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
     let is_on_machine = |server: &Server| server.assignment().is_some_and(|assignment| assignment.machine == *name);
     let servers: Vec<_> =
         state.servers().filter(|(_, server)| is_on_machine(server)).map(|(name, _)| name.clone()).collect();

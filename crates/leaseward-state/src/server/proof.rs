@@ -4,7 +4,7 @@
 //! whether it has released them.
 
 use super::marks::ServerMarks;
-use super::{FenceEarned, FenceProof, Placement, ServerStatus, StuckStep};
+use super::{FenceCapability, FenceProof, Placement, ServerStatus, StuckStep};
 use crate::failure::Failure;
 use crate::feature::PROOFS;
 use crate::name::{MachineName, ServerName};
@@ -59,7 +59,7 @@ fn outlives_its_spec(state: &State, name: &ServerName) -> bool {
 
 /// Returns the grace period of an instance that ran under `earned`, in milliseconds, or `None` if it needs a proof.
 #[must_use]
-pub fn server_grace_ms(state: &State, name: &ServerName, earned: FenceEarned) -> Option<u64> {
+pub fn server_grace_ms(state: &State, name: &ServerName, earned: FenceCapability) -> Option<u64> {
     let spec = &state.server(name)?.spec;
     let grace_ms = spec.effective_grace_ms(earned)?;
     if outlives_its_spec(state, name) {

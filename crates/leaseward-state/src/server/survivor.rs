@@ -6,7 +6,7 @@
 use std::fmt;
 
 use super::delegation::{delegate, starting_delegate};
-use super::{FenceEarned, FenceLevel, Hook, HookStep, Mount, ServerKind, ServerSpec};
+use super::{FenceCapability, FenceLevel, Hook, HookStep, Mount, ServerKind, ServerSpec};
 use crate::rules::SafetyRule;
 use crate::text::redact::without_credentials;
 use crate::unit::mounts::is_multi_mount_type;
@@ -80,7 +80,7 @@ impl ServerSpec {
     /// Returns how long the leader waits for an instance that ran under `earned` when it has no proof of death, in
     /// milliseconds. `None` means that only a proof allows the failover.
     #[must_use]
-    pub fn effective_grace_ms(&self, earned: FenceEarned) -> Option<u64> {
+    pub fn effective_grace_ms(&self, earned: FenceCapability) -> Option<u64> {
         match self.survivor() {
             None => self.grace_ms.or(earned.grace_ms(self.requires_fence)),
             Some(_) if SafetyRule::ProofOnly.is_disabled() => self.grace_ms.or_else(|| {
@@ -94,7 +94,7 @@ impl ServerSpec {
 
     /// Returns the time after which a watchdog has reset the machine, if one covers the instance. `grace` can only
     /// lengthen that wait.
-    pub(crate) fn watchdog_grace_ms(&self, earned: FenceEarned) -> Option<u64> {
+    pub(crate) fn watchdog_grace_ms(&self, earned: FenceCapability) -> Option<u64> {
         let reset_ms = earned.grace_ms(self.requires_fence.max(FenceLevel::F4))?;
         Some(reset_ms.max(self.grace_ms.unwrap_or(0)))
     }
@@ -124,8 +124,8 @@ fn ocf_agent(hook: &Hook) -> Option<&String> {
 mod tests {
     use super::*;
 
-    const WATCHDOG: FenceEarned = FenceEarned { level: FenceLevel::F4, watchdog_ms: Some(20_000) };
-    const TIMER: FenceEarned = FenceEarned { level: FenceLevel::F2, watchdog_ms: None };
+    const WATCHDOG: FenceCapability = FenceCapability { level: FenceLevel::F4, watchdog_ms: Some(20_000) };
+    const TIMER: FenceCapability = FenceCapability { level: FenceLevel::F2, watchdog_ms: None };
 
     fn mounting(device: &str, fs_type: &str, options: &str) -> ServerSpec {
         let mount =

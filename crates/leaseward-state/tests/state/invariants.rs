@@ -9,7 +9,7 @@ use leaseward_state::config::program::ProgramReport;
 use leaseward_state::lease::{LeaseState, Waiter};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::record::{Record, RecordKey};
-use leaseward_state::server::{Cause, Expired, FenceEarned, FenceLevel, Placement, ServerSpec};
+use leaseward_state::server::{Cause, Expired, FenceCapability, FenceLevel, Placement, ServerSpec};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{
     ClusterMillis, Command, Entry, FencingToken, LeaseName, MachineName, Reply, Revision, ServerName, SessionId,
@@ -182,7 +182,7 @@ fn servers_and_their_leases_agree() {
     });
     let expired = |token| {
         let since = Revision(9);
-        let earned = FenceEarned { level: FenceLevel::F2, watchdog_ms: None };
+        let earned = FenceCapability { level: FenceLevel::F2, watchdog_ms: None };
         Placement::Expired(Expired {
             machine: machine("m1"),
             token,

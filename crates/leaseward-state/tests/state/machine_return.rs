@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use leaseward_state::command::{Assign, OpenMachine};
 use leaseward_state::label::LabelChange;
 use leaseward_state::machine::MachineProfile;
-use leaseward_state::server::{Cause, FenceEarned, FenceLevel, OcfResource, ServerKind, ServerSpec};
+use leaseward_state::server::{Cause, FenceCapability, FenceLevel, OcfResource, ServerKind, ServerSpec};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{
     ClusterMillis, Command, Entry, MachineName, Reply, ServerName, SessionId, State, Term, UnixMillis,
@@ -55,7 +55,7 @@ fn resumed_session_updates_the_profile_and_lowers_the_fence_level() {
     // A higher fence level does not apply to instances that are already running.
     open(&mut state, &guarded);
     let fence = state.server(&server).unwrap().assignment().unwrap().fence;
-    assert_eq!(fence, FenceEarned { level: FenceLevel::F2, watchdog_ms: Some(20_000) });
+    assert_eq!(fence, FenceCapability { level: FenceLevel::F2, watchdog_ms: Some(20_000) });
 }
 
 #[test]

@@ -24,7 +24,7 @@ use leaseward_raft::{OldNode, Peers, StartError, peers_of, save_former_peers};
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::Machine;
 use leaseward_state::rules::SafetyRule;
-use leaseward_state::server::{FenceEarned, Placement, Server, server_grace_ms};
+use leaseward_state::server::{FenceCapability, Placement, Server, server_grace_ms};
 use leaseward_state::session::Owner;
 use leaseward_state::{Code, Generation, Revision, ServerName, State, UnixMillis};
 use leaseward_sync::BlobStore;
@@ -407,7 +407,7 @@ pub(super) fn longest_grace(state: &State) -> Duration {
 /// Returns the longest grace period that the leader would wait for this server, on any machine.
 fn grace(state: &State, name: &ServerName, server: &Server) -> Duration {
     let machine_grace = |(_, machine): (_, &Machine)| {
-        let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
+        let earned = FenceCapability { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
         server_grace_ms(state, name, earned).or(earned.grace_ms(server.spec.requires_fence))
     };
     let instance_grace = match &server.placement {

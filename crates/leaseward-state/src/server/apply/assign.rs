@@ -17,7 +17,7 @@ use crate::notify::moves::notify_move;
 use crate::refusal::{Refusal, not_found};
 use crate::server::held_mounts::query::held_on;
 use crate::server::proof::check_grace;
-use crate::server::{Assignment, FenceEarned, FenceProof, Placement, Server, ServerStatus, Wanted};
+use crate::server::{Assignment, FenceCapability, FenceProof, Placement, Server, ServerStatus, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
 
@@ -96,7 +96,7 @@ fn check_assignment(
     state: &State,
     server: &Server,
     assign: &Assign,
-) -> Result<(FenceEarned, Option<FenceProof>), Refusal> {
+) -> Result<(FenceCapability, Option<FenceProof>), Refusal> {
     let outdated = |reason: &str| Refusal::Outdated(format!("server/{}: {reason}", assign.server));
 
     // Other entries may have been applied since the leader planned this. The token also ties the leader's proof of
@@ -142,7 +142,7 @@ fn check_assignment(
     // An expired instance may still run, so it needs a proof of death: a recorded one, or else the leader's, such as an
     // elapsed grace period. An unplaced server is already proven not to run.
     check_grace(state, &assign.server, assign.fence.as_ref())?;
-    let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
+    let earned = FenceCapability { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
     let fence = match &server.placement {
         Placement::Unplaced { .. } => None,
         // Only the mounts remain of the previous instance, and the next one takes them over.

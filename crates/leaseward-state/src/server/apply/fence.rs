@@ -14,7 +14,7 @@ use crate::refusal::Refusal;
 use crate::server::apply::reports::count_failure;
 use crate::server::proof::{check_grace, fence_error};
 use crate::server::{
-    Cause, Destination, Expired, FenceEarned, FenceProof, HookStep, Placement, Server, ServerKind, ServerStatus,
+    Cause, Destination, Expired, FenceCapability, FenceProof, HookStep, Placement, Server, ServerKind, ServerStatus,
     StuckStep,
 };
 use crate::state::State;
@@ -29,12 +29,12 @@ impl State {
         for (name, server) in self.clone().servers() {
             let lacks_grace = |machine: &Machine| {
                 let level = machine.profile.fence;
-                let earned = FenceEarned { level, watchdog_ms: machine.profile.watchdog_ms };
+                let earned = FenceCapability { level, watchdog_ms: machine.profile.watchdog_ms };
                 (level >= server.spec.requires_fence).then(|| server.spec.effective_grace_ms(earned).is_none())
             };
 
             // Without a known machine that fits, assume the weakest one that does.
-            let weakest = FenceEarned { level: server.spec.requires_fence, watchdog_ms: None };
+            let weakest = FenceCapability { level: server.spec.requires_fence, watchdog_ms: None };
             let any_lacks_grace = self.machines().filter_map(|(_, machine)| lacks_grace(machine)).max();
             if any_lacks_grace.unwrap_or_else(|| server.spec.effective_grace_ms(weakest).is_none()) {
                 let mut server = Server::clone(server);
