@@ -538,7 +538,8 @@ impl Supervisor {
     #[must_use]
     pub fn ran_out_of_lease(&self, server: &ServerName, exit: Exit) -> bool {
         let cause = Files::new(&self.config.run_dir, server.as_str()).cause();
-        exit == Exit::Unseen || files::read(&cause).is_ok_and(|record: CauseRecord| record.why == files::UNRENEWED)
+        exit == Exit::Unseen
+            || files::read(&cause).is_ok_and(|record: CauseRecord| record.why.reason() == files::UNRENEWED)
     }
 
     /// Returns every known server, sorted by name, including those that have exited.
