@@ -50,7 +50,7 @@ impl IntoResponse for Fault {
                 response
             }
             Self::Specific(problem, reason) => (Extension(reason), Self::Problem(problem)).into_response(),
-            Self::DryRun(prediction) => At(prediction.revision.into(), Json(prediction)).into_response(),
+            Self::DryRun(prediction) => AtRevision(prediction.revision.into(), Json(prediction)).into_response(),
         }
     }
 }
@@ -65,9 +65,9 @@ pub(crate) struct ResponseRevision(pub(crate) Revision);
 
 /// A response together with the revision that it reflects.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct At<T>(pub(crate) Revision, pub(crate) T);
+pub(crate) struct AtRevision<T>(pub(crate) Revision, pub(crate) T);
 
-impl<T: IntoResponse> IntoResponse for At<T> {
+impl<T: IntoResponse> IntoResponse for AtRevision<T> {
     fn into_response(self) -> Response {
         let mut response = self.1.into_response();
         response.extensions_mut().insert(ResponseRevision(self.0));

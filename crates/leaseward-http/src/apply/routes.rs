@@ -22,7 +22,7 @@ use crate::extract::{Body, NoParams, Params, Write};
 use crate::limits::{APPLY_BYTES_MAX, APPLY_ERRORS_MAX, COMPARISON_PAUSE};
 use crate::model::Problem;
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::server::unit::survey;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -42,7 +42,7 @@ async fn predict(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(request): Body<ApplySpecs>,
-) -> Result<At<Json<ApplyPlan>>, Fault> {
+) -> Result<AtRevision<Json<ApplyPlan>>, Fault> {
     write.without_condition()?;
     let state = api.read_linearizable().await?;
     let force = request.force;
@@ -50,9 +50,9 @@ async fn predict(
     let (changes, mut errors) = pending(&api, &write, &state, &request).await?;
     let warnings = check_units(&api, &state, &changes, (force, true), &mut errors).await;
     if !errors.is_empty() {
-        return Ok(At(revision, Json(ApplyPlan { errors, ..ApplyPlan::default() })));
+        return Ok(AtRevision(revision, Json(ApplyPlan { errors, ..ApplyPlan::default() })));
     }
-    Ok(At(revision, Json(compute(move || Ok(ApplyPlan { warnings, ..plan(&state, &changes, force) })).await?)))
+    Ok(AtRevision(revision, Json(compute(move || Ok(ApplyPlan { warnings, ..plan(&state, &changes, force) })).await?)))
 }
 
 /// Says which hidden values differ from those of some specs, without showing any.
@@ -67,7 +67,7 @@ async fn compare(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(request): Body<CompareSpecs>,
-) -> Result<At<Json<SpecComparison>>, Fault> {
+) -> Result<AtRevision<Json<SpecComparison>>, Fault> {
     write.without_condition()?;
     let _turn = api.shared.comparisons.lock().await;
     tokio::time::sleep(COMPARISON_PAUSE).await;
@@ -84,7 +84,7 @@ async fn compare(
         }
         Ok(comparison)
     });
-    Ok(At(revision, Json(comparison.await?)))
+    Ok(AtRevision(revision, Json(comparison.await?)))
 }
 
 /// Applies changes to several specs, in dependency order.
@@ -97,7 +97,7 @@ async fn commit(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(request): Body<ApplySpecs>,
-) -> Result<At<Json<ApplyProgress>>, Fault> {
+) -> Result<AtRevision<Json<ApplyProgress>>, Fault> {
     write.without_version()?;
     let state = api.read_linearizable().await?;
     let force = request.force;
@@ -111,7 +111,10 @@ async fn commit(
 
     // The key of a retry cannot commit a further round.
     if api.stored_reply(&write, 0, &state).is_some() {
-        return Ok(At(revision, Json(ApplyProgress { remaining: changes.into_iter().map(|it| it.object).collect() })));
+        return Ok(AtRevision(
+            revision,
+            Json(ApplyProgress { remaining: changes.into_iter().map(|it| it.object).collect() }),
+        ));
     }
 
     for change in changes.iter().filter(|_| !request.widen_members) {
@@ -149,7 +152,7 @@ async fn commit(
             other => other,
         })?;
     }
-    Ok(At(revision, Json(ApplyProgress { remaining })))
+    Ok(AtRevision(revision, Json(ApplyProgress { remaining })))
 }
 
 /// Returns the changes that are not in effect yet, and the errors that no order of them could avoid.

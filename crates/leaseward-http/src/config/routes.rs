@@ -35,7 +35,7 @@ use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, Write, name, not_found};
 use crate::page::{Page, number_key};
 use crate::problem;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -83,13 +83,13 @@ async fn list(
     reader: Reader,
     fresh: Freshness,
     Params(params): Params<SetParams>,
-) -> Result<At<Json<ConfigSetList>>, Fault> {
+) -> Result<AtRevision<Json<ConfigSetList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.sets().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let all = all.filter(|(_, set)| !params.rolling || set.rollout.is_some());
     let (sets, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items = sets.into_iter().map(|(name, set)| reader.set(name, view::set(&page.state, name, set))).collect();
-    Ok(At(page.revision, Json(ConfigSetList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(ConfigSetList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns a config set.
@@ -102,11 +102,14 @@ async fn get(
     fresh: Freshness,
     Path(set): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read(&fresh).await?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.head, reader.set(&set, view::set(&state, &set, found)))))
+    Ok(AtRevision(
+        state.revision(),
+        tagged(StatusCode::OK, found.head, reader.set(&set, view::set(&state, &set, found))),
+    ))
 }
 
 /// Removes a config set.
@@ -118,11 +121,11 @@ async fn remove(
     Path(set): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     let set: SetName = name(&set)?;
     let conditions = write.version().map(|version| Condition::Set(set.clone(), version)).into_iter().collect();
     let (revision, _) = api.commit(&write, 0, conditions, Command::RemoveSet { set }).await?;
-    Ok(At(revision, StatusCode::NO_CONTENT))
+    Ok(AtRevision(revision, StatusCode::NO_CONTENT))
 }
 
 /// Lists the retained versions of a set, newest first.
@@ -136,14 +139,14 @@ async fn versions(
     fresh: Freshness,
     Path(set): Path<String>,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<ConfigVersionList>>, Fault> {
+) -> Result<AtRevision<Json<ConfigVersionList>>, Fault> {
     let set: SetName = name(&set)?;
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let found = page.state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let all = found.versions.values().rev();
     let (versions, next_page) = page.take(&api, all, |version| number_key(u64::MAX - version.number));
     let items = versions.into_iter().map(|version| reader.version(&set, view::version(&set, version))).collect();
-    Ok(At(page.revision, Json(ConfigVersionList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(ConfigVersionList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns a retained version.
@@ -167,7 +170,7 @@ async fn version(
     fresh: Freshness,
     Path((set, n)): Path<(String, String)>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let n: u64 = number(&n)?;
     let state = api.read(&fresh).await?;
@@ -176,7 +179,7 @@ async fn version(
     let mut entries = entries(&manifest);
     entries.iter_mut().for_each(|entry| reader.hide(&set, &manifest, entry));
     let listing = ManifestListing { version: reader.version(&set, view::version(&set, version)), entries };
-    Ok(At(state.revision(), tagged(StatusCode::OK, n, listing)))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, n, listing)))
 }
 
 /// Returns the content of a file.
@@ -191,7 +194,7 @@ async fn file(
     fresh: Freshness,
     Path((set, n, path)): Path<(String, String, String)>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let n: u64 = number(&n)?;
     check_path(&path).map_err(|bad| problem::of(Code::PathEscapes, bad.to_string()))?;
@@ -226,7 +229,7 @@ async fn file(
         async move { chunk_of(&api, chunk).await }
     });
     let body = stream::iter(first.map(Ok)).chain(rest);
-    Ok(At(state.revision(), (headers, Bytes::from_stream(body)).into_response()))
+    Ok(AtRevision(state.revision(), (headers, Bytes::from_stream(body)).into_response()))
 }
 
 async fn chunk_of(api: &Api, chunk: Chunk) -> io::Result<Piece> {
@@ -244,7 +247,7 @@ async fn members(
     fresh: Freshness,
     Path(set): Path<String>,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<MemberSyncList>>, Fault> {
+) -> Result<AtRevision<Json<MemberSyncList>>, Fault> {
     let set: SetName = name(&set)?;
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let found = page.state.set(&set).ok_or_else(|| not_found("config", &set))?;
@@ -256,7 +259,7 @@ async fn members(
     };
     let (machines, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items = view::members(&page.state, &set, found, machines);
-    Ok(At(
+    Ok(AtRevision(
         page.revision,
         Json(MemberSyncList { revision: page.revision.into(), version: head, rollout, items, programs, next_page }),
     ))

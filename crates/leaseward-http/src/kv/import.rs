@@ -16,7 +16,7 @@ use crate::api::Api;
 use crate::extract::{Body, NoParams, Params, Write};
 use crate::limits::KV_BODY_BYTES_MAX;
 use crate::problem::invalid;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 
 /// Leases in one batch. Each is a command, and they are proposed at once.
 pub const BATCH_LEASES_MAX: usize = 256;
@@ -38,10 +38,10 @@ async fn begin(
     State(api): State<Api>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Json<KvImport>>, Fault> {
+) -> Result<AtRevision<Json<KvImport>>, Fault> {
     write.without_condition()?;
     let (revision, reply) = api.commit_single(&write, KvCommand::BeginImport.into()).await?;
-    Ok(At(revision, Json(KvImport { id: wide(reply.kv_number()?) })))
+    Ok(AtRevision(revision, Json(KvImport { id: wide(reply.kv_number()?) })))
 }
 
 /// Adds keys or leases to an import.
@@ -84,9 +84,9 @@ async fn finish(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(KvFinish { revision }): Body<KvFinish>,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     let step = ImportStep::Finish { revision: revision.0.cast_signed() };
-    Ok(At(commit(&api, &write, 0, id, step).await?, StatusCode::NO_CONTENT))
+    Ok(AtRevision(commit(&api, &write, 0, id, step).await?, StatusCode::NO_CONTENT))
 }
 
 /// Aborts an import, and leaves the store empty.
@@ -96,8 +96,8 @@ async fn abort(
     Path(id): Path<i64>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
-    Ok(At(commit(&api, &write, 0, id, ImportStep::Abort).await?, StatusCode::NO_CONTENT))
+) -> Result<AtRevision<StatusCode>, Fault> {
+    Ok(AtRevision(commit(&api, &write, 0, id, ImportStep::Abort).await?, StatusCode::NO_CONTENT))
 }
 
 async fn commit(api: &Api, write: &Write, part: u64, id: i64, step: ImportStep) -> Result<Revision, Fault> {

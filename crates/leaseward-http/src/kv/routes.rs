@@ -27,7 +27,7 @@ use crate::page::page_limit;
 use crate::problem::{
     invalid, {self},
 };
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -62,9 +62,9 @@ async fn status(
     State(api): State<Api>,
     Params(NoParams {}): Params<NoParams>,
     fresh: Freshness,
-) -> Result<At<Json<KvStatus>>, Fault> {
+) -> Result<AtRevision<Json<KvStatus>>, Fault> {
     let state = api.read(&fresh).await?;
-    Ok(At(state.revision(), Json(view::status(&state))))
+    Ok(AtRevision(state.revision(), Json(view::status(&state))))
 }
 
 /// Sets the quota of the key-value store.
@@ -74,11 +74,11 @@ async fn set_quota(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(KvQuota { bytes }): Body<KvQuota>,
-) -> Result<At<Json<KvStatus>>, Fault> {
+) -> Result<AtRevision<Json<KvStatus>>, Fault> {
     write.without_condition()?;
     let (revision, _) = api.commit_single(&write, KvCommand::SetQuota { bytes }.into()).await?;
     let state = api.state_after(revision, "the quota")?;
-    Ok(At(state.revision(), Json(view::status(&state))))
+    Ok(AtRevision(state.revision(), Json(view::status(&state))))
 }
 
 /// Lists keys, without their values.
@@ -90,7 +90,7 @@ async fn list(
     Params(params): Params<ListParams>,
     request: KeyRequest,
     fresh: Freshness,
-) -> Result<At<Json<KvKeyList>>, Fault> {
+) -> Result<AtRevision<Json<KvKeyList>>, Fault> {
     let limit = page_limit(params.limit)?;
     let mut keys = request.prefix();
     let state = api.read(&fresh).await?;
@@ -114,7 +114,7 @@ async fn list(
         bytes += stored.key.len();
         list.items.push(view::key(stored));
     }
-    Ok(At(state.revision(), Json(list)))
+    Ok(AtRevision(state.revision(), Json(list)))
 }
 
 /// Returns the revision and the first key of a page.
@@ -130,7 +130,7 @@ async fn get(
     Params(KeyParams { key }): Params<KeyParams>,
     request: KeyRequest,
     fresh: Freshness,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let keys = request.key()?;
     let state = api.read(&fresh).await?;
     request.check(&api, &state, &keys)?;
@@ -138,7 +138,7 @@ async fn get(
     let missing = || problem::of(Code::NotFound, format!("key `{key}` does not exist"));
     let found = view::key_with_value(state.kv().get(&keys.key).ok_or_else(missing)?);
     let response = ([(header::CACHE_CONTROL, "no-store")], tagged(StatusCode::OK, found.mod_revision.0, found));
-    Ok(At(state.revision(), response.into_response()))
+    Ok(AtRevision(state.revision(), response.into_response()))
 }
 
 /// Sets a key, and detaches it from its etcd lease.
@@ -152,7 +152,7 @@ async fn put(
     request: KeyRequest,
     write: Write,
     Body(body): Body<KvPut>,
-) -> Result<At<Json<KvWritten>>, Fault> {
+) -> Result<AtRevision<Json<KvWritten>>, Fault> {
     let value = match (body.value, body.value_base64) {
         (Some(text), None) => text.into_bytes(),
         (None, Some(bytes)) => bytes.0,
@@ -175,7 +175,7 @@ async fn remove(
     _: Params<KeyParams>,
     request: KeyRequest,
     write: Write,
-) -> Result<At<Json<KvWritten>>, Fault> {
+) -> Result<AtRevision<Json<KvWritten>>, Fault> {
     commit(&api, &request, &write, request.key()?, delete).await
 }
 
@@ -186,7 +186,7 @@ async fn remove_prefix(
     _: Params<PrefixParams>,
     request: KeyRequest,
     write: Write,
-) -> Result<At<Json<KvWritten>>, Fault> {
+) -> Result<AtRevision<Json<KvWritten>>, Fault> {
     write.without_version()?;
     commit(&api, &request, &write, request.prefix(), delete).await
 }
@@ -202,7 +202,7 @@ async fn commit(
     write: &Write,
     keys: KeyRange,
     operation: impl FnOnce(KeyRange) -> Op,
-) -> Result<At<Json<KvWritten>>, Fault> {
+) -> Result<AtRevision<Json<KvWritten>>, Fault> {
     request.check(api, &api.local_state(), &keys)?;
 
     let mut txn = Txn::from(operation(keys.clone()));
@@ -218,7 +218,7 @@ async fn commit(
     let (revision, reply) = api.commit_single(&write, command.into()).await?;
     let outcome = TxnOutcome::of(&reply)?;
     if outcome.succeeded {
-        return Ok(At(revision, Json(KvWritten { revision: wide(outcome.revision), changed: outcome.wrote })));
+        return Ok(AtRevision(revision, Json(KvWritten { revision: wide(outcome.revision), changed: outcome.wrote })));
     }
 
     // The precondition failed. Report the key's current `mod_revision`, which is 0 if it does not exist.

@@ -19,7 +19,7 @@ use crate::desired::secrets::restored;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::page::Page;
 use crate::problem;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -33,13 +33,13 @@ async fn list(
     request: Extensions,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<ReceiverList>>, Fault> {
+) -> Result<AtRevision<Json<ReceiverList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.receivers().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (receivers, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let shows_spec = is_admin(&api, &request);
     let items = receivers.into_iter().filter_map(|(name, _)| view::receiver(&page.state, name, shows_spec)).collect();
-    Ok(At(page.revision, Json(ReceiverList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(ReceiverList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns a receiver.
@@ -53,12 +53,12 @@ async fn get(
     Params(NoParams {}): Params<NoParams>,
     request: Extensions,
     fresh: Freshness,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let receiver = name(&receiver)?;
     let state = api.read(&fresh).await?;
     let found = view::receiver(&state, &receiver, is_admin(&api, &request));
     let found = found.ok_or_else(|| not_found("receiver", &receiver))?;
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.version, found)))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.version, found)))
 }
 
 /// Defines a receiver, or replaces its spec.
@@ -77,7 +77,7 @@ async fn put(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(file): Body<ReceiverFile>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     if file.name.as_ref().is_some_and(|name| *name != receiver) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {receiver}")).into());
     }
@@ -89,7 +89,10 @@ async fn put(
     let state = api.state_after(revision, "the change")?;
     let found = view::receiver(&state, &receiver, true).ok_or_else(|| not_found("receiver", &receiver))?;
     let is_new = state.receiver(&receiver).is_some_and(|stored| stored.created == revision);
-    Ok(At(state.revision(), tagged(if is_new { StatusCode::CREATED } else { StatusCode::OK }, found.version, found)))
+    Ok(AtRevision(
+        state.revision(),
+        tagged(if is_new { StatusCode::CREATED } else { StatusCode::OK }, found.version, found),
+    ))
 }
 
 /// Removes a receiver and its backlog.
@@ -104,9 +107,9 @@ async fn remove(
     Path(receiver): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     let command = NotifyCommand::Remove { name: name(&receiver)?, if_version: write.version() };
-    Ok(At(api.commit_single(&write, command.into()).await?.0, StatusCode::NO_CONTENT))
+    Ok(AtRevision(api.commit_single(&write, command.into()).await?.0, StatusCode::NO_CONTENT))
 }
 
 /// Sends a sample notification from the leader, and waits for the result.
@@ -121,7 +124,7 @@ async fn send_sample(
     Path(receiver): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Json<ReceiverTest>>, Fault> {
+) -> Result<AtRevision<Json<ReceiverTest>>, Fault> {
     write.without_condition()?;
     let receiver: ReceiverName = name(&receiver)?;
     let (requested, _) = api.commit_single(&write, NotifyCommand::Test { name: receiver.clone() }.into()).await?;
@@ -134,7 +137,7 @@ async fn send_sample(
         let found = state.receiver(&receiver).filter(|found| found.created < requested);
         let latest = found.ok_or_else(|| not_found("receiver", &receiver))?.test.clone();
         if let Some(result) = latest.filter(|result| result.requested >= requested) {
-            return Ok(At(state.revision(), Json(ReceiverTest { node: result.node, error: result.error })));
+            return Ok(AtRevision(state.revision(), Json(ReceiverTest { node: result.node, error: result.error })));
         }
         drop(state);
         if !objects.changed().await {

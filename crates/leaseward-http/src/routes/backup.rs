@@ -25,7 +25,7 @@ use crate::access::source::Source;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
 use crate::model::backup::{BackupSurvey, NodeBackups, ScheduledBackup};
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 
 /// A backup matters most when the cluster cannot commit, so it waits only this long for its audit record.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +38,11 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 ///
 /// It needs no leader. The files stay on the nodes, and cannot be downloaded.
 #[utoipa::path(get, path = "/v1/backups", responses((status = 200, body = BackupSurvey)))]
-async fn list(State(api): State<Api>, _: Freshness, Params(NoParams {}): Params<NoParams>) -> At<Json<BackupSurvey>> {
+async fn list(
+    State(api): State<Api>,
+    _: Freshness,
+    Params(NoParams {}): Params<NoParams>,
+) -> AtRevision<Json<BackupSurvey>> {
     let (mut items, mut nodes) = (Vec::new(), Vec::new());
     for node in Survey::take(&api.replica).await.nodes {
         let (name, report) = (node.info.name, node.response.health.backups.unwrap_or_default());
@@ -65,7 +69,7 @@ async fn list(State(api): State<Api>, _: Freshness, Params(NoParams {}): Params<
     // The nodes' clocks may differ, so the revision says which backup has the most.
     items.sort_by_key(|(age, _)| std::cmp::Reverse(*age));
     let (revision, items) = (api.local_state().revision(), items.into_iter().map(|(_, backup)| backup).collect());
-    At(revision, Json(BackupSurvey { revision: revision.into(), items, nodes }))
+    AtRevision(revision, Json(BackupSurvey { revision: revision.into(), items, nodes }))
 }
 
 /// Streams a backup of the cluster.
@@ -81,7 +85,7 @@ async fn create(
     fresh: Freshness,
     extensions: Extensions,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let backup = if fresh.consistency() == Consistency::Stale {
         fresh.check_staleness(api.state_as_of())?;
         api.content.stale_backup()
@@ -92,7 +96,7 @@ async fn create(
     record_download(&api, &extensions).await;
     let chunks = unfold(backup.pieces, async |mut chunks| Some((chunks.recv().await?, chunks)));
     let headers = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];
-    Ok(At(backup.revision, (headers, Body::from_stream(chunks)).into_response()))
+    Ok(AtRevision(backup.revision, (headers, Body::from_stream(chunks)).into_response()))
 }
 
 /// Records who downloads a backup, in the audit log or else in this node's log.

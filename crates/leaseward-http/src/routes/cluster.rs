@@ -17,7 +17,7 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
 use crate::model::{ClusterStatus, Count, DatabaseProblem, Duration, Health, Leasing, Node, NodeRole, StatusReport};
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::routes::check_not_quarantined;
 use crate::view::nodes;
 use crate::{config, leasing, server};
@@ -34,7 +34,7 @@ async fn status(
     State(api): State<Api>,
     fresh: Freshness,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<StatusReport>>, Fault> {
+) -> Result<AtRevision<Json<StatusReport>>, Fault> {
     let stale = fresh.consistency() == Consistency::Stale;
     // Lost commits stop every node, so no other one has a better status.
     let has_stopped = matches!(api.replica.leasing().problem, Some((Code::DatabaseLostCommits, _)));
@@ -67,7 +67,7 @@ async fn status(
         feature_level: Some(state.feature_level()),
         restore_wait: state.restore_wait().map(Duration::from),
     };
-    Ok(At(state.revision(), Json(report)))
+    Ok(AtRevision(state.revision(), Json(report)))
 }
 
 fn summary(

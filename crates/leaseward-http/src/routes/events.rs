@@ -37,7 +37,7 @@ use crate::limits::{
     STREAM_EVENTS_AT_ONCE,
 };
 use crate::model::{Compacted, Duration, EventList, Snapshot, StringU64, Time};
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::view::describe::describe_without_output;
 use crate::{problem, suggest};
 
@@ -204,7 +204,7 @@ async fn list(
     fresh: &Freshness,
     filter: &Filter,
     params: &EventParams,
-) -> Result<At<Json<EventList>>, Fault> {
+) -> Result<AtRevision<Json<EventList>>, Fault> {
     let limit = params.limit.map_or(PAGE_DEFAULT, |limit| limit as usize);
     if limit == 0 || limit > PAGE_MAX {
         return Err(problem::of(Code::Invalid, format!("`limit` must be between 1 and {PAGE_MAX}")).into());
@@ -236,7 +236,7 @@ async fn list(
                 compacted,
                 items: items.into_iter().map(|event| describe_without_output(&state, event)).collect(),
             };
-            return Ok(At(state.revision(), Json(list)));
+            return Ok(AtRevision(state.revision(), Json(list)));
         }
 
         is_late = tokio::select! {

@@ -10,7 +10,7 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, name, not_found};
 use crate::model::{Explanation, Leasing};
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::view::explain;
 use crate::view::nodes::{database_problems, nodes};
 use crate::{capabilities, leasing};
@@ -36,7 +36,7 @@ async fn object(
     fresh: Freshness,
     Path((kind, what)): Path<(String, String)>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<Explanation>>, Fault> {
+) -> Result<AtRevision<Json<Explanation>>, Fault> {
     let leader = api.leader_name();
     let explained = match kind.as_str() {
         "lease" => {
@@ -60,5 +60,5 @@ async fn object(
         other => capabilities::explain(&api, &fresh, other, &what, leader.as_deref()).await?,
     };
     let revision = explained.revision.into();
-    Ok(At(revision, Json(explained)))
+    Ok(AtRevision(revision, Json(explained)))
 }

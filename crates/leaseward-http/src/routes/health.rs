@@ -24,7 +24,7 @@ use crate::model::{
     ServerHealth, {self},
 };
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::routes::check_not_quarantined;
 use crate::server::{instances, view};
 use crate::view::nodes::{nodes, stats};
@@ -111,7 +111,7 @@ async fn server(
     fresh: Freshness,
     Path(server): Path<String>,
     Params(params): Params<HealthParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let server: ServerName = name(&server)?;
     check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
     let fresh = fresh.or(Consistency::Stale);
@@ -141,7 +141,7 @@ async fn server(
     let status = if is_serving && is_on_machine { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let health =
         ServerHealth { server: server.to_string(), phase: object.phase, machine: object.machine, token: object.token };
-    Ok(At(state.revision(), (status, Json(health)).into_response()))
+    Ok(AtRevision(state.revision(), (status, Json(health)).into_response()))
 }
 
 /// Returns metrics in the Prometheus text format.

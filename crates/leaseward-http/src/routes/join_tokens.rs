@@ -14,7 +14,7 @@ use crate::extract::{Body, Freshness, NoParams, Params, Write, digest, name};
 use crate::limits::JOIN_TOKEN_TTL;
 use crate::model::{CreateJoinToken, JoinToken, JoinTokenList};
 use crate::page::Page;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::routes::ListParams;
 use crate::routes::tls::commit;
 
@@ -39,12 +39,12 @@ async fn list(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<JoinTokenList>>, Fault> {
+) -> Result<AtRevision<Json<JoinTokenList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.tls().join_tokens.iter().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (tokens, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items = tokens.into_iter().map(|(name, token)| token_view(&page.state, name, token)).collect();
-    Ok(At(page.revision, Json(JoinTokenList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(JoinTokenList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Creates a join token, which enrols one machine.
@@ -60,7 +60,7 @@ async fn create(
     write: Write,
     Path(token): Path<String>,
     Body(body): Body<CreateJoinToken>,
-) -> Result<At<(StatusCode, Json<JoinToken>)>, Fault> {
+) -> Result<AtRevision<(StatusCode, Json<JoinToken>)>, Fault> {
     let token_name: TokenName = name(&token)?;
     let token = tls::JoinToken {
         hash: digest(&body.secret_hash)?,
@@ -72,7 +72,7 @@ async fn create(
         used_by: None,
     };
     let revision = commit(&api, &write, TlsChange::JoinToken(token_name.clone(), Some(token.clone()))).await?;
-    Ok(At(revision, (StatusCode::CREATED, Json(token_view(&api.local_state(), &token_name, &token)))))
+    Ok(AtRevision(revision, (StatusCode::CREATED, Json(token_view(&api.local_state(), &token_name, &token)))))
 }
 
 /// Revokes a join token.
@@ -82,6 +82,6 @@ async fn revoke(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Path(token): Path<String>,
-) -> Result<At<StatusCode>, Fault> {
-    Ok(At(commit(&api, &write, TlsChange::JoinToken(name(&token)?, None)).await?, StatusCode::NO_CONTENT))
+) -> Result<AtRevision<StatusCode>, Fault> {
+    Ok(AtRevision(commit(&api, &write, TlsChange::JoinToken(name(&token)?, None)).await?, StatusCode::NO_CONTENT))
 }

@@ -29,7 +29,7 @@ use crate::model::{
     AcquireLease, Lease, LeaseList, Revoke, StringU64, {self},
 };
 use crate::page::Page;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::{ListParams, sessions};
 use crate::{problem, view};
 
@@ -47,14 +47,14 @@ async fn list(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<LeaseList>>, Fault> {
+) -> Result<AtRevision<Json<LeaseList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.leases().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (leases, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let records: Vec<_> = leases.iter().map(|(_, lease)| *lease).collect();
     let remaining = remaining(&api, &fresh, records).await;
     let items = leases.into_iter().map(|(name, lease)| view::lease(&page.state, &remaining, name, lease)).collect();
-    Ok(At(page.revision, Json(LeaseList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(LeaseList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns the remaining time of the sessions that hold these leases.
@@ -92,16 +92,16 @@ async fn get(
     fresh: Freshness,
     Path(lease): Path<String>,
     Params(params): Params<PollParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let lease: LeaseName = name(&lease)?;
     let deadline = Instant::now() + params.wait.map(wait).transpose()?.unwrap_or_default();
     let state = poll::next_change(&api, &fresh, &lease, params.after.map(Into::into), deadline).await?;
     let Some(found) = state.lease(&lease) else {
         // The next poll resumes at this revision, so it must be one at which the lease was free.
-        return Ok(At(state.revision(), not_found("lease", &lease).into_response()));
+        return Ok(AtRevision(state.revision(), not_found("lease", &lease).into_response()));
     };
     let object = view::lease(&state, &remaining(&api, &fresh, [found]).await, &lease, found);
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
 }
 
 /// Acquires a lease, optionally waiting for it.
@@ -118,7 +118,7 @@ async fn acquire(
     Params(NoParams {}): Params<NoParams>,
     mut write: Write,
     Body(body): Body<AcquireLease>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let lease: LeaseName = name(&lease)?;
     write.without_version()?;
     let time_limit = body.wait.map(wait).transpose()?.filter(|wait| !wait.is_zero());
@@ -349,7 +349,7 @@ impl Claim {
         }
     }
 
-    fn granted(&self, started: Instant) -> Result<At<Response>, Fault> {
+    fn granted(&self, started: Instant) -> Result<AtRevision<Response>, Fault> {
         let state = self.api.local_state();
         check_applied(&state, self.committed, &self.subject())?;
         if !self.is_granted(&state) {
@@ -366,7 +366,7 @@ impl Claim {
             remaining.entry(self.session).or_insert(Duration::from_millis(session.ttl_ms).saturating_sub(age));
         }
         let object = view::lease(&state, &remaining, &self.lease, found);
-        Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
+        Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
     }
 
     /// Undoes the request, but keeps a grant that another node may have reported to the caller. If none did, the
@@ -417,11 +417,11 @@ async fn release(
     Path(lease): Path<String>,
     Params(params): Params<ReleaseParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     write.without_version()?;
     let command = Command::Release { lease: name(&lease)?, token: params.token.into() };
     let (revision, _) = api.commit_single(&write, command).await?;
-    Ok(At(revision, StatusCode::NO_CONTENT))
+    Ok(AtRevision(revision, StatusCode::NO_CONTENT))
 }
 
 /// Revokes a lease.
@@ -433,11 +433,11 @@ async fn revoke(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Revoke>,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     write.without_condition()?;
     let command = Command::Revoke { lease: name(&body.name)?, token: body.token.map(Into::into) };
     let (revision, _) = api.commit_single(&write, command).await?;
-    Ok(At(revision, StatusCode::NO_CONTENT))
+    Ok(AtRevision(revision, StatusCode::NO_CONTENT))
 }
 
 /// Ends the wait after a restore, during which clients get no leases.
@@ -448,8 +448,8 @@ async fn resume(
     State(api): State<Api>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     write.without_condition()?;
     let (revision, _) = api.commit_single(&write, LeaseCommand::EndRestoreWait.into()).await?;
-    Ok(At(revision, StatusCode::NO_CONTENT))
+    Ok(AtRevision(revision, StatusCode::NO_CONTENT))
 }

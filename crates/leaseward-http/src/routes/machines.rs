@@ -19,7 +19,7 @@ use crate::model::{
     ConfirmDead, LabelMachine, LabelReport, Machine, MachineList, Operation, {self},
 };
 use crate::page::Page;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
@@ -42,12 +42,12 @@ async fn list(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<MachineList>>, Fault> {
+) -> Result<AtRevision<Json<MachineList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.machines().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (machines, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items = machines.into_iter().map(|(name, machine)| view::machine(&page.state, name, machine)).collect();
-    Ok(At(page.revision, Json(MachineList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(MachineList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns a machine.
@@ -59,12 +59,12 @@ async fn get(
     fresh: Freshness,
     Path(machine): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let machine: MachineName = name(&machine)?;
     let state = api.read(&fresh).await?;
     let found = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
     let object = view::machine(&state, &machine, found);
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
 }
 
 /// Removes a machine whose agent is disconnected.
@@ -74,11 +74,11 @@ async fn remove(
     Path(machine): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     write.without_condition()?;
     let command = Command::RemoveMachine { machine: name(&machine)? };
     let (revision, _) = api.commit_single(&write, command).await?;
-    Ok(At(revision, StatusCode::NO_CONTENT))
+    Ok(AtRevision(revision, StatusCode::NO_CONTENT))
 }
 
 /// Returns a machine's labels and their sources.
@@ -91,7 +91,7 @@ async fn labels(
     fresh: Freshness,
     Path(machine): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let machine: MachineName = name(&machine)?;
     labels_response(&*api.read(&fresh).await?, &machine, Vec::new())
 }
@@ -110,7 +110,7 @@ async fn label(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(LabelMachine { set, remove, reset }): Body<LabelMachine>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let machine: MachineName = name(&machine)?;
     let change = LabelChange { set, remove: remove.into_iter().collect(), reset: reset.into_iter().collect() };
     let state = api.read_linearizable().await?;
@@ -133,10 +133,10 @@ fn labels_response(
     state: &leaseward_state::State,
     machine: &MachineName,
     effects: Vec<String>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let found = state.machine(machine).zip(view::label::labels(state, machine, effects));
     let (found, labels) = found.ok_or_else(|| not_found("machine", machine))?;
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, labels)))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.modified.0, labels)))
 }
 
 fn if_match(write: &Write, machine: &MachineName) -> Vec<Condition> {
@@ -156,7 +156,7 @@ async fn cordon(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<model::Cordon>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let quarantine = body.quarantine;
     let state = api.read_linearizable().await?;
     let mut cordon = build_cordon(&api, body, false, quarantine).await?;
@@ -186,7 +186,7 @@ async fn drain(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(DrainMachine { reason, lasting, deadline, quarantine }): Body<DrainMachine>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let machine: MachineName = name(&machine)?;
     if deadline.is_some_and(|deadline| deadline.millis() == 0) {
         let why = "a `deadline` of 0 would fail the drain at once: give a longer one, or omit it for the default";
@@ -215,7 +215,7 @@ async fn resume(
     Path(machine): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let revision = set_cordon(&api, &machine, &write, None).await?;
     machine_response(&api, &machine, revision)
 }
@@ -234,7 +234,7 @@ async fn confirm_dead(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<ConfirmDead>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_version()?;
     if body.confirm != machine {
         let detail = format!("`confirm` is \"{}\", not \"{machine}\": nothing was done", body.confirm);
@@ -252,9 +252,9 @@ async fn set_cordon(api: &Api, machine: &str, write: &Write, cordon: Option<Cord
     Ok(revision)
 }
 
-fn machine_response(api: &Api, machine: &str, committed: Revision) -> Result<At<Response>, Fault> {
+fn machine_response(api: &Api, machine: &str, committed: Revision) -> Result<AtRevision<Response>, Fault> {
     let machine: MachineName = name(machine)?;
     let state = api.state_after(committed, "the change")?;
     let found = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, view::machine(&state, &machine, found))))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.modified.0, view::machine(&state, &machine, found))))
 }

@@ -17,7 +17,7 @@ use crate::limits::STATUS_READ_WITHIN;
 use crate::model::{NodeList, ReplaceNode, Transfer};
 use crate::page::{Page, number_key};
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::routes::{ListParams, RemovalParams, check_not_quarantined, needs_force};
 use crate::view::nodes::nodes;
 
@@ -38,13 +38,13 @@ async fn list(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<NodeList>>, Fault> {
+) -> Result<AtRevision<Json<NodeList>>, Fault> {
     check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
     // Membership is not part of the state, so there is nothing newer to wait for.
     let page = Page::open(&api, &fresh.local(), params.limit, params.page.as_deref()).await?;
     let all = nodes(&Survey::take(&api.replica).await).into_iter().filter(|node| node.name.starts_with(&params.prefix));
     let (items, next_page) = page.take(&api, all, |node| number_key(node.id));
-    Ok(At(page.revision, Json(NodeList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(NodeList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Promotes a learner.

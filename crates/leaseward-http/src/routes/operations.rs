@@ -14,7 +14,7 @@ use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, not_found};
 use crate::model::{Operation, OperationList, StringU64};
 use crate::page::{Page, number_key};
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::view::operation;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -22,11 +22,11 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 }
 
 /// Returns the response to a write that starts an operation: 202, its current state, and the URL to poll.
-pub(crate) fn accepted(api: &Api, id: Revision) -> Result<At<Response>, Fault> {
+pub(crate) fn accepted(api: &Api, id: Revision) -> Result<AtRevision<Response>, Fault> {
     let state = api.state_after(id, "the operation")?;
     let operation = operation::all(&state, [id]).pop().ok_or_else(|| not_found("operation", id))?;
     let place = [(header::LOCATION, format!("/v1/operations/{id}"))];
-    Ok(At(state.revision(), (StatusCode::ACCEPTED, place, Json(operation)).into_response()))
+    Ok(AtRevision(state.revision(), (StatusCode::ACCEPTED, place, Json(operation)).into_response()))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -52,13 +52,13 @@ async fn list(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<OperationParams>,
-) -> Result<At<Json<OperationList>>, Fault> {
+) -> Result<AtRevision<Json<OperationList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let matching =
         operation::ids(&page.state).filter(|id| !params.running || operation::is_in_progress(&page.state, *id));
     let (ids, next_page) = page.take(&api, matching, |id| number_key(id.0));
     let items = operation::all(&page.state, ids);
-    Ok(At(page.revision, Json(OperationList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(OperationList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns an operation.
@@ -70,9 +70,9 @@ async fn get(
     fresh: Freshness,
     Path(id): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<Operation>>, Fault> {
+) -> Result<AtRevision<Json<Operation>>, Fault> {
     let state = api.read(&fresh).await?;
     let found = id.parse::<StringU64>().ok().and_then(|id| operation::all(&state, [id.into()]).pop());
     let found = found.ok_or_else(|| not_found("operation", &id))?;
-    Ok(At(state.revision(), Json(found)))
+    Ok(AtRevision(state.revision(), Json(found)))
 }

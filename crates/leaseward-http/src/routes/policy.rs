@@ -21,7 +21,7 @@ use crate::limits::LEADER_CLOCK_TIMEOUT;
 use crate::model::policy::KeyPolicy;
 use crate::model::{BeginPause, Duration, LeasePolicy, Policy};
 use crate::problem;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -37,13 +37,13 @@ async fn get(
     State(api): State<Api>,
     fresh: Freshness,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let state = api.read(&fresh).await?;
     Ok(policy_response(&state))
 }
 
-fn policy_response(state: &leaseward_state::State) -> At<Response> {
-    At(state.revision(), tagged(StatusCode::OK, state.policy().version, Policy::from(state.policy())))
+fn policy_response(state: &leaseward_state::State) -> AtRevision<Response> {
+    AtRevision(state.revision(), tagged(StatusCode::OK, state.policy().version, Policy::from(state.policy())))
 }
 
 /// Replaces the policy of the cluster.
@@ -53,7 +53,7 @@ async fn put(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Policy>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let voters_min = match body.voters_min {
         0 => policy::VOTERS_MIN_DEFAULT.min(body.voters_max),
         given => given,
@@ -67,7 +67,7 @@ async fn replace(
     write: &Write,
     policy: policy::Policy,
     if_version: Option<u64>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let command = Command::PutPolicy { policy: Box::new(policy), if_version };
     let (revision, _) = api.commit_single(write, command).await?;
     Ok(policy_response(&*api.state_after(revision, "the policy")?))
@@ -79,9 +79,9 @@ async fn get_leases(
     State(api): State<Api>,
     fresh: Freshness,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<LeasePolicy>>, Fault> {
+) -> Result<AtRevision<Json<LeasePolicy>>, Fault> {
     let state = api.read(&fresh).await?;
-    Ok(At(state.revision(), Json(LeasePolicy { max_ttl: Duration::from_millis(state.max_ttl_ms()) })))
+    Ok(AtRevision(state.revision(), Json(LeasePolicy { max_ttl: Duration::from_millis(state.max_ttl_ms()) })))
 }
 
 /// Replaces the cluster's limits on leases.
@@ -93,11 +93,11 @@ async fn put_leases(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<LeasePolicy>,
-) -> Result<At<Json<LeasePolicy>>, Fault> {
+) -> Result<AtRevision<Json<LeasePolicy>>, Fault> {
     write.without_condition()?;
     let (revision, _) =
         api.commit_single(&write, LeaseCommand::SetMaxTtl { ttl_ms: body.max_ttl.millis() }.into()).await?;
-    Ok(At(revision, Json(body)))
+    Ok(AtRevision(revision, Json(body)))
 }
 
 /// Returns the cluster's limits on the history of keys.
@@ -106,9 +106,9 @@ async fn get_keys(
     State(api): State<Api>,
     fresh: Freshness,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<KeyPolicy>>, Fault> {
+) -> Result<AtRevision<Json<KeyPolicy>>, Fault> {
     let state = api.read(&fresh).await?;
-    Ok(At(state.revision(), Json(KeyPolicy::from_state(&state))))
+    Ok(AtRevision(state.revision(), Json(KeyPolicy::from_state(&state))))
 }
 
 /// Replaces the cluster's limits on the history of keys.
@@ -120,10 +120,10 @@ async fn put_keys(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<KeyPolicy>,
-) -> Result<At<Json<KeyPolicy>>, Fault> {
+) -> Result<AtRevision<Json<KeyPolicy>>, Fault> {
     write.without_condition()?;
     let (revision, _) = api.commit_single(&write, SetKeyHistory(body.to_stored()?).into()).await?;
-    Ok(At(revision, Json(KeyPolicy::from_state(&*api.state_after(revision, "the policy")?))))
+    Ok(AtRevision(revision, Json(KeyPolicy::from_state(&*api.state_after(revision, "the policy")?))))
 }
 
 /// Starts maintenance.
@@ -137,7 +137,7 @@ async fn begin(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<BeginPause>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_version()?;
     maintain(&api, &write, Some(Pause { why: body.reason, until: from_now(&api, body.lasting).await? })).await
 }
@@ -148,13 +148,13 @@ async fn end(
     State(api): State<Api>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_version()?;
     maintain(&api, &write, None).await
 }
 
 /// Changes only the maintenance mode. A concurrent change of the policy is a retryable conflict.
-async fn maintain(api: &Api, write: &Write, maintenance: Option<Pause>) -> Result<At<Response>, Fault> {
+async fn maintain(api: &Api, write: &Write, maintenance: Option<Pause>) -> Result<AtRevision<Response>, Fault> {
     let current = api.read_linearizable().await?.policy().clone();
     let version = current.version;
     replace(api, write, policy::Policy { maintenance, ..current }, Some(version)).await

@@ -15,7 +15,7 @@ use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name
 use crate::limits::{REMAINING_TIMEOUT, RENEWALS_MAX, STALE_REMAINING_TIMEOUT, TTL_MS_DEFAULT};
 use crate::model::{self, KeepAlive, Lease, OpenSession, Renew, Renewed, RenewedOne, Session, SessionList};
 use crate::page::{Page, number_key};
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 use crate::{problem, view};
 
@@ -48,13 +48,13 @@ async fn list(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<SessionList>>, Fault> {
+) -> Result<AtRevision<Json<SessionList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.sessions().filter(|(_, session)| session.owner.name().starts_with(&params.prefix));
     let (sessions, next_page) = page.take(&api, all, |(id, _)| number_key(id.0));
     let remaining = remaining(&api, &fresh, sessions.iter().map(|(id, _)| **id).collect()).await;
     let items = sessions.into_iter().map(|(_, session)| view::session(&page.state, &remaining, session)).collect();
-    Ok(At(page.revision, Json(SessionList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(SessionList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns an open session.
@@ -66,12 +66,12 @@ async fn get(
     fresh: Freshness,
     Path(id): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let id = session_id(&id)?;
     let state = api.read(&fresh).await?;
     let found = state.session(id).ok_or_else(|| api.refusal_fault(&Refusal::NoSession { session: id }))?;
     let object = view::session(&state, &remaining(&api, &fresh, vec![id]).await, found);
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.leases_revision.0, object)))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.leases_revision.0, object)))
 }
 
 /// Opens a session.
@@ -83,7 +83,7 @@ async fn open(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<OpenSession>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_condition()?;
     let ttl_ms = body.ttl.map_or(TTL_MS_DEFAULT, model::Duration::millis);
     let command = Command::OpenSession { name: body.name, ttl_ms };
@@ -92,7 +92,7 @@ async fn open(
     let state = api.state_after(revision, "the session")?;
     let found = state.session(id).ok_or_else(|| api.refusal_fault(&Refusal::NoSession { session: id }))?;
     let object = view::session(&state, &local_remaining(&api, id), found);
-    Ok(At(revision, tagged(StatusCode::CREATED, found.leases_revision.0, object)))
+    Ok(AtRevision(revision, tagged(StatusCode::CREATED, found.leases_revision.0, object)))
 }
 
 /// Ends a session and immediately releases its leases.
@@ -102,11 +102,11 @@ async fn end(
     Path(id): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     write.without_condition()?;
     let command = Command::EndSession { session: session_id(&id)? };
     let (revision, _) = api.commit_single(&write, command).await?;
-    Ok(At(revision, StatusCode::NO_CONTENT))
+    Ok(AtRevision(revision, StatusCode::NO_CONTENT))
 }
 
 /// Renews sessions.

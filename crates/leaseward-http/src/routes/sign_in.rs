@@ -16,7 +16,7 @@ use crate::api::Api;
 use crate::extract::{Body, NoParams, Params, Write, digest, name};
 use crate::model::sign_in::{ConsoleLink, ConsoleSignIn, ConsoleToken, CreateConsoleLink};
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 
 /// The token that callers on the local socket sign in as.
 const LOCAL_TOKEN: &str = "local-console";
@@ -36,7 +36,7 @@ async fn create_link(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<CreateConsoleLink>,
-) -> Result<At<Json<ConsoleLink>>, Fault> {
+) -> Result<AtRevision<Json<ConsoleLink>>, Fault> {
     write.without_condition()?;
     let secret = digest(&body.secret_hash)?;
     let state = api.read_linearizable().await?;
@@ -55,7 +55,7 @@ async fn create_link(
                 "the console needs an access token, and none exists: run `leaseward token create admin --role admin`";
             return Err(problem::of(Code::WrongState, reason).into());
         }
-        return Ok(At(state.revision(), Json(link)));
+        return Ok(AtRevision(state.revision(), Json(link)));
     }
 
     let command = match &write.caller {
@@ -68,7 +68,7 @@ async fn create_link(
     };
     let token = Some(command.token.to_string());
     let (revision, _) = api.commit_single(&write, command.into()).await?;
-    Ok(At(revision, Json(ConsoleLink { token, ..link })))
+    Ok(AtRevision(revision, Json(ConsoleLink { token, ..link })))
 }
 
 /// Exchanges a link for a bearer token that lasts up to eight hours.
@@ -82,7 +82,7 @@ async fn sign_in(
     Params(NoParams {}): Params<NoParams>,
     mut write: Write,
     Body(body): Body<ConsoleSignIn>,
-) -> Result<At<Json<ConsoleToken>>, Fault> {
+) -> Result<AtRevision<Json<ConsoleToken>>, Fault> {
     write.without_condition()?;
     let (link, token) = body.code.split_once('.').ok_or_else(invalid_link)?;
     let link = hash(link);
@@ -97,7 +97,7 @@ async fn sign_in(
     let state = api.state_after(revision, "the sign-in")?;
     // A concurrent request with the same idempotency key shares the reply, but not the secret.
     Caller::signed_in(&state, &token, SignInSecret::Browser(hash(&secret)), state.now()).ok_or_else(invalid_link)?;
-    Ok(At(revision, Json(ConsoleToken { token: spell(&token, &secret) })))
+    Ok(AtRevision(revision, Json(ConsoleToken { token: spell(&token, &secret) })))
 }
 
 fn invalid_link() -> Fault {
@@ -115,7 +115,7 @@ async fn sign_out(
     State(api): State<Api>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     write.without_condition()?;
     let mut revision = api.local_state().revision();
     if let Some(caller) = &write.caller
@@ -124,5 +124,5 @@ async fn sign_out(
         let command = SignInCommand { token: name(caller.name())?, step: SignInStep::End(secret) };
         revision = api.commit_single(&write, command.into()).await?.0;
     }
-    Ok(At(revision, StatusCode::NO_CONTENT))
+    Ok(AtRevision(revision, StatusCode::NO_CONTENT))
 }

@@ -17,10 +17,10 @@ use crate::model::{
     CaRecord, CertificateRecord, InitCa, OwnCa, RenewCertificates, RequireTls, RevokeCertificate, RotateCa, TlsStatus,
 };
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::routes::{RemovalParams, needs_force};
 
-type Status = Result<At<Json<TlsStatus>>, Fault>;
+type Status = Result<AtRevision<Json<TlsStatus>>, Fault>;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -75,7 +75,7 @@ async fn status(api: &Api, state: &ClusterState) -> Status {
             .map(|ca| CaRecord { subject: ca.subject, expires: ca.expires.into() })
             .collect(),
     };
-    Ok(At(state.revision(), Json(status)))
+    Ok(AtRevision(state.revision(), Json(status)))
 }
 
 fn record(trust: &Trust, cas: &Authorities<'_>, enrolment: &Enrolment) -> CertificateRecord {

@@ -15,7 +15,7 @@ use crate::extract::{Body, Freshness, NoParams, OptionalBody, Params, Write, dig
 use crate::model::{CreateToken, RevokeToken, Token, TokenDetails, TokenList};
 use crate::page::Page;
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::routes::{ListParams, join_tokens};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -41,13 +41,16 @@ async fn list(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<TokenList>>, Fault> {
+) -> Result<AtRevision<Json<TokenList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let access = page.state.access();
     let all = access.tokens.iter().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (tokens, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items = tokens.into_iter().map(|(name, token)| token_view(&page.state, name, token)).collect();
-    Ok(At(page.revision, Json(TokenList { revision: page.revision.into(), on: access.is_on(), items, next_page })))
+    Ok(AtRevision(
+        page.revision,
+        Json(TokenList { revision: page.revision.into(), on: access.is_on(), items, next_page }),
+    ))
 }
 
 /// Returns an access token, with what it has created.
@@ -59,7 +62,7 @@ async fn get(
     fresh: Freshness,
     Path(token): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<TokenDetails>>, Fault> {
+) -> Result<AtRevision<Json<TokenDetails>>, Fault> {
     let (name, state): (TokenName, _) = (name(&token)?, api.read(&fresh).await?);
     let token = state.access().tokens.get(&name).ok_or_else(|| not_found("token", &name))?;
 
@@ -73,7 +76,7 @@ async fn get(
         join_tokens: join_tokens.map(|(name, token)| join_tokens::token_view(&state, name, token)).collect(),
         key_sets: state.sets_reading_keys_as(&name).map(ToString::to_string).collect(),
     };
-    Ok(At(state.revision(), Json(details)))
+    Ok(AtRevision(state.revision(), Json(details)))
 }
 
 /// Creates an access token.
@@ -89,7 +92,7 @@ async fn create(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<CreateToken>,
-) -> Result<At<(StatusCode, Json<Token>)>, Fault> {
+) -> Result<AtRevision<(StatusCode, Json<Token>)>, Fault> {
     write.without_condition()?;
     let name: TokenName = name(&token)?;
 
@@ -117,7 +120,7 @@ async fn create(
             "the token was created, but this node has not applied that yet, or the token is already revoked",
         )
     })?;
-    Ok(At(revision, (StatusCode::CREATED, Json(token_view(&state, &name, found)))))
+    Ok(AtRevision(revision, (StatusCode::CREATED, Json(token_view(&state, &name, found)))))
 }
 
 /// Revokes an access token.
@@ -133,9 +136,9 @@ async fn revoke(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     OptionalBody(body): OptionalBody<RevokeToken>,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     write.without_condition()?;
     let command = Command::ChangeToken { name: name(&token)?, token: None, by: body.by };
     let (revision, _) = api.commit_single(&write, command).await?;
-    Ok(At(revision, StatusCode::NO_CONTENT))
+    Ok(AtRevision(revision, StatusCode::NO_CONTENT))
 }

@@ -15,7 +15,7 @@ use crate::desired::secrets::restored;
 use crate::extract::{Body, NoParams, Params, Write, digest, name};
 use crate::model::{Change, Condition, Duration, Outcome, Transaction, TransactionResult, Wanted};
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(transaction))
@@ -30,7 +30,7 @@ async fn transaction(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Transaction>,
-) -> Result<At<Json<TransactionResult>>, Fault> {
+) -> Result<AtRevision<Json<TransactionResult>>, Fault> {
     write.without_version()?;
     if body.operations.is_empty() {
         return Err(problem::of(Code::Invalid, "`operations` is empty").into());
@@ -52,7 +52,7 @@ async fn transaction(
         return Err(problem::of(Code::Internal, "unexpected reply to the transaction").into());
     };
     let outcomes = replies.into_iter().map(outcome).collect();
-    Ok(At(revision, Json(TransactionResult { revision: revision.into(), outcomes })))
+    Ok(AtRevision(revision, Json(TransactionResult { revision: revision.into(), outcomes })))
 }
 
 fn condition(condition: &Condition) -> Result<command::Condition, Fault> {

@@ -15,7 +15,7 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Freshness, Params, name, not_found};
 use crate::model::Prediction;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::service;
 use crate::view::prediction::prediction;
 
@@ -40,7 +40,7 @@ async fn deaths(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<WhatIfParams>,
-) -> Result<At<Json<Prediction>>, Fault> {
+) -> Result<AtRevision<Json<Prediction>>, Fault> {
     let state = api.read(&fresh).await?;
     let survey = Survey::take(&api.replica).await;
     let (mut names, mut machines) = (Vec::new(), Vec::new());
@@ -65,11 +65,14 @@ async fn deaths(
              would fail over",
             counted(voters, "voter")
         );
-        return Ok(At(state.revision(), Json(Prediction { sentence, ..prediction(&state, event, &all_stop(&state)) })));
+        return Ok(AtRevision(
+            state.revision(),
+            Json(Prediction { sentence, ..prediction(&state, event, &all_stop(&state)) }),
+        ));
     }
 
     let servers = prediction(&state, event, &predict_deaths(&state, &machines));
-    Ok(At(state.revision(), Json(service::view::predict(servers, &state, &loss_of(&state, &machines)))))
+    Ok(AtRevision(state.revision(), Json(service::view::predict(servers, &state, &loss_of(&state, &machines)))))
 }
 
 fn all_stop(state: &leaseward_state::State) -> Vec<ServerPrediction> {

@@ -12,7 +12,7 @@ use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
 use crate::model::Identity;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(whoami))
@@ -26,7 +26,7 @@ async fn whoami(
     reader: Reader,
     request: Extensions,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<Identity>>, Fault> {
+) -> Result<AtRevision<Json<Identity>>, Fault> {
     let state = api.read(&fresh.or(Consistency::Stale)).await?;
     let caller = request.get::<Caller>();
     let identity = Identity {
@@ -34,5 +34,5 @@ async fn whoami(
         roles: caller.map_or_else(|| vec![Role::Admin.to_string()], |caller| caller.role_names(&state)),
         may_read_logs: reader.check_logs().is_ok(),
     };
-    Ok(At(state.revision(), Json(identity)))
+    Ok(AtRevision(state.revision(), Json(identity)))
 }

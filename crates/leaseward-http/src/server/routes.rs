@@ -32,7 +32,7 @@ use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{BeginPause, History, Operation, Problem};
 use crate::page::Page;
 use crate::problem;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
@@ -71,7 +71,7 @@ async fn list(
     reader: Reader,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<ServerList>>, Fault> {
+) -> Result<AtRevision<Json<ServerList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.servers().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (servers, next_page) = page.take(&api, all, |(name, _)| name.to_string());
@@ -84,7 +84,7 @@ async fn list(
         .filter(|(name, _)| params.page.is_none() && name.as_str().starts_with(&params.prefix))
         .map(|(name, server)| redact(&reader, instances::server(&page.state, name, server)))
         .collect();
-    Ok(At(page.revision, Json(ServerList { revision: page.revision.into(), items, per_machine, next_page })))
+    Ok(AtRevision(page.revision, Json(ServerList { revision: page.revision.into(), items, per_machine, next_page })))
 }
 
 /// Returns a server.
@@ -97,12 +97,12 @@ async fn get(
     fresh: Freshness,
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
     let object = redact(&reader, instances::server(&state, &server, found));
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.version, object)))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.version, object)))
 }
 
 fn server_response(
@@ -110,10 +110,10 @@ fn server_response(
     server: &ServerName,
     committed: Revision,
     status: StatusCode,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let state = api.state_after(committed, "the change")?;
     let found = state.server(server).ok_or_else(|| not_found("server", server))?;
-    Ok(At(state.revision(), tagged(status, found.version, instances::server(&state, server, found))))
+    Ok(AtRevision(state.revision(), tagged(status, found.version, instances::server(&state, server, found))))
 }
 
 /// Defines a server, or replaces its spec.
@@ -130,7 +130,7 @@ async fn put(
     Params(params): Params<DefineParams>,
     write: Write,
     Body(file): Body<ServerFile>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let server: ServerName = name(&server)?;
     if file.name.as_ref().is_some_and(|name| name != server.as_str()) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {server}")).into());
@@ -206,10 +206,10 @@ async fn remove(
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     let command = Command::RemoveServer { server: name(&server)?, if_version: write.version() };
     let (revision, _) = api.commit_single(&write, command).await?;
-    Ok(At(revision, StatusCode::NO_CONTENT))
+    Ok(AtRevision(revision, StatusCode::NO_CONTENT))
 }
 
 /// Starts a server, or retries a failed one.
@@ -222,7 +222,7 @@ async fn start(
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     set_wanted(&api, &server, &write, Wanted::Running).await
 }
 
@@ -236,11 +236,11 @@ async fn stop(
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     set_wanted(&api, &server, &write, Wanted::Stopped).await
 }
 
-async fn set_wanted(api: &Api, server: &str, write: &Write, wanted: Wanted) -> Result<At<Response>, Fault> {
+async fn set_wanted(api: &Api, server: &str, write: &Write, wanted: Wanted) -> Result<AtRevision<Response>, Fault> {
     let server: ServerName = name(server)?;
     let conditions = write.version().map(|version| Condition::Server(server.clone(), version)).into_iter().collect();
     let (revision, _) = api.commit(write, 0, conditions, Command::SetWanted { server, wanted }).await?;
@@ -268,7 +268,7 @@ async fn relocate(
     Path(server): Path<String>,
     Params(params): Params<MoveParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let server: ServerName = name(&server)?;
     write.without_version()?;
     let to: MachineName = name(&params.to)?;
@@ -305,7 +305,7 @@ async fn restart(
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_version()?;
     let server: ServerName = name(&server)?;
     let command = Command::Restart { server: server.clone() };
@@ -331,7 +331,7 @@ async fn failback(
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_version()?;
     let server: ServerName = name(&server)?;
     let state = api.read_linearizable().await?;
@@ -387,7 +387,7 @@ async fn pause(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<BeginPause>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     set_pause(&api, &server, &write, Some(Pause { why: body.reason, until: from_now(&api, body.lasting).await? })).await
 }
 
@@ -400,11 +400,16 @@ async fn resume(
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     set_pause(&api, &server, &write, None).await
 }
 
-async fn set_pause(api: &Api, server: &str, write: &Write, pause: Option<Pause>) -> Result<At<Response>, Fault> {
+async fn set_pause(
+    api: &Api,
+    server: &str,
+    write: &Write,
+    pause: Option<Pause>,
+) -> Result<AtRevision<Response>, Fault> {
     write.without_version()?;
     let server: ServerName = name(server)?;
     let command = Command::Pause { server: server.clone(), pause };
@@ -422,7 +427,7 @@ async fn incidents(
     fresh: Freshness,
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<History>>, Fault> {
+) -> Result<AtRevision<Json<History>>, Fault> {
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     state.server(&server).ok_or_else(|| not_found("server", &server))?;
@@ -432,7 +437,7 @@ async fn incidents(
             state.instances(&server).iter().flat_map(|row| history::incidents(&state, row.0).items).collect();
         history.items.sort_by_key(|incident| incident.revision.0);
     }
-    Ok(At(state.revision(), Json(history)))
+    Ok(AtRevision(state.revision(), Json(history)))
 }
 
 /// Hides the values that may be secrets from a restricted reader.

@@ -23,7 +23,7 @@ use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::EventList;
 use crate::page::Page;
 use crate::problem;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 use crate::view::describe::describe_in;
 
@@ -42,12 +42,12 @@ async fn list(
     reader: Reader,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<ServiceList>>, Fault> {
+) -> Result<AtRevision<Json<ServiceList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.services().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (services, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items = services.into_iter().map(|(name, it)| redact(&reader, view::service(&page.state, name, it))).collect();
-    Ok(At(page.revision, Json(ServiceList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(ServiceList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns a service.
@@ -60,19 +60,24 @@ async fn get(
     fresh: Freshness,
     Path(service): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let service: ServiceName = name(&service)?;
     let state = api.read(&fresh).await?;
     let found = state.service(&service).ok_or_else(|| not_found("service", &service))?;
     let object = redact(&reader, view::service(&state, &service, found));
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.version, object)))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.version, object)))
 }
 
-fn changed(api: &Api, service: &ServiceName, committed: Revision, status: StatusCode) -> Result<At<Response>, Fault> {
+fn changed(
+    api: &Api,
+    service: &ServiceName,
+    committed: Revision,
+    status: StatusCode,
+) -> Result<AtRevision<Response>, Fault> {
     let state = api.state_after(committed, "the change")?;
     let found = state.service(service).ok_or_else(|| not_found("service", service))?;
     let status = if found.created == committed { StatusCode::CREATED } else { status };
-    Ok(At(state.revision(), tagged(status, found.version, view::service(&state, service, found))))
+    Ok(AtRevision(state.revision(), tagged(status, found.version, view::service(&state, service, found))))
 }
 
 /// Defines a service, or replaces its spec.
@@ -88,7 +93,7 @@ async fn put(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(file): Body<ServiceFile>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let service: ServiceName = name(&service)?;
     if file.name.as_ref().is_some_and(|name| name != service.as_str()) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {service}")).into());
@@ -111,10 +116,10 @@ async fn remove(
     Path(service): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     let command = ServiceAction::Remove { if_version: write.version() }.on(&name(&service)?);
     let (revision, _) = api.commit_single(&write, command).await?;
-    Ok(At(revision, StatusCode::ACCEPTED))
+    Ok(AtRevision(revision, StatusCode::ACCEPTED))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -138,7 +143,7 @@ async fn relocate(
     Path(service): Path<String>,
     Params(params): Params<MoveParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_version()?;
     let service: ServiceName = name(&service)?;
     let to = name(&params.to)?;
@@ -168,7 +173,7 @@ async fn history(
     fresh: Freshness,
     Path(service): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<EventList>>, Fault> {
+) -> Result<AtRevision<Json<EventList>>, Fault> {
     let service: ServiceName = name(&service)?;
     let state = api.read(&fresh).await?;
     let own = state.event_history().filter(|it| matches!(&it.event, Event::Service(event) if event.service == service));
@@ -177,7 +182,7 @@ async fn history(
         return Err(not_found("service", &service));
     }
     let events = EventList { revision: state.revision().into(), compacted: state.compacted().into(), items };
-    Ok(At(state.revision(), Json(events)))
+    Ok(AtRevision(state.revision(), Json(events)))
 }
 
 /// Hides the values that may be secrets from a restricted reader.

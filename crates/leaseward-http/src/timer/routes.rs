@@ -24,7 +24,7 @@ use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::Time;
 use crate::page::Page;
 use crate::problem;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -45,13 +45,13 @@ async fn list(
     reader: Reader,
     fresh: Freshness,
     Params(params): Params<ListParams>,
-) -> Result<At<Json<TimerList>>, Fault> {
+) -> Result<AtRevision<Json<TimerList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.timers().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (timers, next_page) = page.take(&api, all, |(name, _)| name.to_string());
     let items =
         timers.into_iter().map(|(name, timer)| redact(&reader, view::timer(&page.state, name, timer))).collect();
-    Ok(At(page.revision, Json(TimerList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(TimerList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns a timer.
@@ -67,11 +67,14 @@ async fn get(
     Params(NoParams {}): Params<NoParams>,
     reader: Reader,
     fresh: Freshness,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let timer = name(&timer)?;
     let state = api.read(&fresh).await?;
     let found = state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.version, redact(&reader, view::timer(&state, &timer, found)))))
+    Ok(AtRevision(
+        state.revision(),
+        tagged(StatusCode::OK, found.version, redact(&reader, view::timer(&state, &timer, found))),
+    ))
 }
 
 /// Returns a timer's latest attempts and skipped runs.
@@ -85,13 +88,13 @@ async fn history(
     Params(NoParams {}): Params<NoParams>,
     reader: Reader,
     fresh: Freshness,
-) -> Result<At<Json<TimerHistory>>, Fault> {
+) -> Result<AtRevision<Json<TimerHistory>>, Fault> {
     let timer = name(&timer)?;
     let state = api.read(&fresh).await?;
     state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
     let shows_output = reader.check_logs().is_ok();
     let items = state.timer_history(&timer).map(|entry| view::entry(&state, &timer, entry, shows_output)).collect();
-    Ok(At(state.revision(), Json(TimerHistory { items })))
+    Ok(AtRevision(state.revision(), Json(TimerHistory { items })))
 }
 
 /// Defines a timer, or replaces its spec.
@@ -107,7 +110,7 @@ async fn put(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(file): Body<TimerFile>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     if file.name.as_ref().is_some_and(|name| *name != timer) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {timer}")).into());
     }
@@ -142,9 +145,9 @@ async fn remove(
     Path(timer): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<StatusCode>, Fault> {
+) -> Result<AtRevision<StatusCode>, Fault> {
     let command = TimerCommand::Remove(name(&timer)?, write.version());
-    Ok(At(api.commit_single(&write, command.into()).await?.0, StatusCode::NO_CONTENT))
+    Ok(AtRevision(api.commit_single(&write, command.into()).await?.0, StatusCode::NO_CONTENT))
 }
 
 /// Requests a run outside the schedule.
@@ -159,12 +162,12 @@ async fn run(
     Path(timer): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Json<RequestedRun>>, Fault> {
+) -> Result<AtRevision<Json<RequestedRun>>, Fault> {
     write.without_version()?;
     let timer: TimerName = name(&timer)?;
     let (revision, reply) = api.commit_single(&write, TimerCommand::Trigger(timer.clone()).into()).await?;
     let request = reply.run().unwrap_or(revision);
-    Ok(At(revision, Json(RequestedRun { run_id: run_id(&timer, Occurrence::Manual(request)) })))
+    Ok(AtRevision(revision, Json(RequestedRun { run_id: run_id(&timer, Occurrence::Manual(request)) })))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -202,14 +205,14 @@ async fn stop(
     Path(timer): Path<String>,
     Params(params): Params<StopParams>,
     write: Write,
-) -> Result<At<Json<StoppedRun>>, Fault> {
+) -> Result<AtRevision<Json<StoppedRun>>, Fault> {
     write.without_version()?;
     let timer: TimerName = name(&timer)?;
     let run = params.run.map(|id| occurrence(&timer, &id)).transpose()?;
     let (revision, reply) = api.commit_single(&write, StopRun { timer: timer.clone(), run }.into()).await?;
-    let Some(began) = reply.run() else { return Ok(At(revision, Json(StoppedRun { run_id: None }))) };
+    let Some(began) = reply.run() else { return Ok(AtRevision(revision, Json(StoppedRun { run_id: None }))) };
     let state = api.state_after(revision, "the stop")?;
-    Ok(At(revision, Json(StoppedRun { run_id: Some(view::run_at(&state, &timer, began)) })))
+    Ok(AtRevision(revision, Json(StoppedRun { run_id: Some(view::run_at(&state, &timer, began)) })))
 }
 
 /// Pauses a timer.
@@ -224,7 +227,7 @@ async fn pause(
     Path(timer): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_version()?;
     change(&api, &write, &timer, |timer| TimerCommand::SetPaused(timer, true)).await
 }
@@ -239,7 +242,7 @@ async fn resume(
     Path(timer): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_version()?;
     change(&api, &write, &timer, |timer| TimerCommand::SetPaused(timer, false)).await
 }
@@ -250,13 +253,13 @@ async fn change<C: Into<Command>>(
     write: &Write,
     timer: &str,
     command: impl FnOnce(TimerName) -> C,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let timer: TimerName = name(timer)?;
     let (revision, _) = api.commit_single(write, command(timer.clone()).into()).await?;
     let state = api.state_after(revision, "the change")?;
     let found = state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
     let status = if found.created == revision { StatusCode::CREATED } else { StatusCode::OK };
-    Ok(At(state.revision(), tagged(status, found.version, view::timer(&state, &timer, found))))
+    Ok(AtRevision(state.revision(), tagged(status, found.version, view::timer(&state, &timer, found))))
 }
 
 /// Hides the values that may be secrets from a restricted reader.

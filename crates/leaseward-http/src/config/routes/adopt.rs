@@ -27,7 +27,7 @@ use crate::config::view;
 use crate::extract::{Body, Params, Write, name};
 use crate::model::problem::Reason;
 use crate::problem;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(adopt))
@@ -61,7 +61,7 @@ async fn adopt(
     Params(params): Params<AdoptParams>,
     write: Write,
     Body(body): Body<AdoptFiles>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let machine: MachineName = name(&body.machine)?;
     if params.if_changed && write.dry_run {
@@ -100,7 +100,7 @@ async fn adopt(
         && let Some(newest) = state.set(&set).and_then(|stored_set| stored_set.newest())
         && newest.manifest == manifest_digest
     {
-        return Ok(At(state.revision(), tagged(StatusCode::OK, newest.number, view::version(&set, newest))));
+        return Ok(AtRevision(state.revision(), tagged(StatusCode::OK, newest.number, view::version(&set, newest))));
     }
 
     let ignore = state.set(&set).and_then(|stored_set| Patterns::new(&stored_set.spec.ignore).ok()).unwrap_or_default();

@@ -29,7 +29,7 @@ use crate::config::model::{ChangeFiles, ConfigDiff, ConfigVersion, FileChange, F
 use crate::extract::{Body, Freshness, NoParams, Params, Write, digest, name, not_found};
 use crate::limits::BLOB_BYTES_MAX;
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     let change = OpenApiRouter::new().routes(routes!(change)).layer(DefaultBodyLimit::max(BLOB_BYTES_MAX));
@@ -49,7 +49,7 @@ async fn change(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<ChangeFiles>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     if body.changes.is_empty() {
         return Err(problem::of(Code::Invalid, "`changes` must not be empty").into());
@@ -165,7 +165,7 @@ async fn diff(
     fresh: Freshness,
     Path(set): Path<String>,
     Params(params): Params<DiffParams>,
-) -> Result<At<Json<ConfigDiff>>, Fault> {
+) -> Result<AtRevision<Json<ConfigDiff>>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read(&fresh).await?;
     let head = state.set(&set).ok_or_else(|| not_found("config", &set))?.head;
@@ -181,7 +181,7 @@ async fn diff(
         file.old.iter_mut().for_each(|entry| reader.hide(&set, &old, entry));
         file.new.iter_mut().for_each(|entry| reader.hide(&set, &new, entry));
     }
-    Ok(At(state.revision(), Json(ConfigDiff { set: set.to_string(), from: params.from, to, files })))
+    Ok(AtRevision(state.revision(), Json(ConfigDiff { set: set.to_string(), from: params.from, to, files })))
 }
 
 fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {

@@ -13,7 +13,7 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, name, not_found};
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 
 /// A set's directory on a member.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -39,7 +39,7 @@ async fn directory(
     fresh: Freshness,
     Path((set, machine)): Path<(String, String)>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<MemberDirectory>>, Fault> {
+) -> Result<AtRevision<Json<MemberDirectory>>, Fault> {
     let set: SetName = name(&set)?;
     let machine: MachineName = name(&machine)?;
     let state = api.read(&fresh).await?;
@@ -51,7 +51,7 @@ async fn directory(
     {
         let private_mode =
             member_private_mode(&api.replica, &machine, &set).await.flatten().map(|it| format!("{it:o}"));
-        return Ok(At(state.revision(), Json(MemberDirectory { path: lines.concat(), private_mode })));
+        return Ok(AtRevision(state.revision(), Json(MemberDirectory { path: lines.concat(), private_mode })));
     }
     let reason = format!("the agent of {machine} did not respond");
     Err(problem::of(Code::WrongState, reason).into())

@@ -17,7 +17,7 @@ use super::find;
 use crate::api::Api;
 use crate::extract::{Freshness, Params, name, not_found};
 use crate::kv::request::KeyRequest;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(inputs))
@@ -45,7 +45,7 @@ async fn inputs(
     fresh: Freshness,
     Path(set): Path<String>,
     Params(InputParams { version }): Params<InputParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read(&fresh).await?;
     state.set(&set).ok_or_else(|| not_found("config", &set))?;
@@ -54,5 +54,5 @@ async fn inputs(
         caller.check(&api, &state, &KeyRange::prefix(prefix)).is_ok()
             && version.is_none_or(|number| state.version_may_read(&set, number, prefix))
     });
-    Ok(At(state.revision(), ([(header::CACHE_CONTROL, "no-store")], Json(inputs)).into_response()))
+    Ok(AtRevision(state.revision(), ([(header::CACHE_CONTROL, "no-store")], Json(inputs)).into_response()))
 }

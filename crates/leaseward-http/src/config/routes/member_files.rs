@@ -27,7 +27,7 @@ use crate::config::model::{FileEntry, entries};
 use crate::extract::{Freshness, NoParams, Params, name, not_found};
 use crate::limits::BLOB_BYTES_MAX;
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 
 /// The files in a set's directory on a member, apart from ignored ones.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -52,7 +52,7 @@ async fn member_files(
     fresh: Freshness,
     Path((set, machine)): Path<(String, String)>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<MemberFiles>>, Fault> {
+) -> Result<AtRevision<Json<MemberFiles>>, Fault> {
     let state = api.read(&fresh).await?;
     let member = Member::find(&api, &state, &set, &machine)?;
     let applied = state.sync(&member.name, &member.machine).map_or(0, |sync| sync.applied);
@@ -63,7 +63,7 @@ async fn member_files(
         Some(version) => Some(installed_paths(&*manifest(&api, version.manifest).await?)),
         None => None,
     };
-    Ok(At(state.revision(), Json(MemberFiles { applied, entries: entries(&member.scan(only).await?) })))
+    Ok(AtRevision(state.revision(), Json(MemberFiles { applied, entries: entries(&member.scan(only).await?) })))
 }
 
 /// Returns the content that a file of a set has on a member's disk now.
@@ -79,7 +79,7 @@ async fn member_file(
     fresh: Freshness,
     Path((set, machine, path)): Path<(String, String, String)>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     check_path(&path).map_err(|bad| problem::of(Code::PathEscapes, bad.to_string()))?;
     let state = api.read(&fresh).await?;
     let member = Member::find(&api, &state, &set, &machine)?;
@@ -102,7 +102,7 @@ async fn member_file(
         let (_, packed) = received.first().ok_or_else(|| member.unreachable("its agent did not send the file"))?;
         bytes.extend(frame::unpack(chunk.digest, packed.as_slice(), FilePath::new(&path)).map_err(refused)?);
     }
-    Ok(At(state.revision(), ([(header::CONTENT_TYPE, "application/octet-stream")], bytes).into_response()))
+    Ok(AtRevision(state.revision(), ([(header::CONTENT_TYPE, "application/octet-stream")], bytes).into_response()))
 }
 
 /// Returns every path at which a member may install an entry of this version, with or without overlays and templates.

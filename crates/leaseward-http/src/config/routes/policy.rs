@@ -28,7 +28,7 @@ use crate::limits::PUBLISH_TRIES;
 use crate::model::problem::Reason;
 use crate::model::{PinView, Resync, RolloutCommand, SteerRollout, Unpin};
 use crate::problem;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::check_not_quarantined;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -53,13 +53,13 @@ async fn get_policy(
     fresh: Freshness,
     Path(set): Path<String>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read(&fresh).await?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let mut policy = SetPolicy::from_stored(&found.spec, state.set_extension(&set));
     reader.hide_spec(&mut policy);
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.spec_version, policy)))
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.spec_version, policy)))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -84,7 +84,7 @@ async fn put_policy(
     Params(params): Params<PolicyParams>,
     write: Write,
     Body(body): Body<SetPolicy>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let current = api.local_state().set(&set).map(|found| found.spec.ignore.clone()).unwrap_or_default();
     let body = restored(&*api.read_linearizable().await?, Kind::Set, set.as_str(), body)?;
@@ -93,7 +93,7 @@ async fn put_policy(
     let state = api.state_after(revision, "the policy")?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let policy = SetPolicy::from_stored(&found.spec, state.set_extension(&set));
-    Ok(At(revision, tagged(StatusCode::OK, found.spec_version, policy)))
+    Ok(AtRevision(revision, tagged(StatusCode::OK, found.spec_version, policy)))
 }
 
 /// Commits a policy. If it prunes versions, no publish may come between the commit and the check that the retained
@@ -185,14 +185,14 @@ async fn change(
     write: &Write,
     set: &SetName,
     command: Command,
-) -> Result<At<Json<ConfigSet>>, Fault> {
+) -> Result<AtRevision<Json<ConfigSet>>, Fault> {
     if !matches!(command, Command::SteerRollout { .. }) {
         write.without_version()?;
     }
     let (revision, _) = api.commit_single(write, command).await?;
     let state = api.state_after(revision, "the change")?;
     let found = state.set(set).ok_or_else(|| not_found("config", set))?;
-    Ok(At(revision, Json(reader.set(set, view::set(&state, set, found)))))
+    Ok(AtRevision(revision, Json(reader.set(set, view::set(&state, set, found)))))
 }
 
 fn machine(text: Option<&String>) -> Result<Option<MachineName>, Fault> {
@@ -211,7 +211,7 @@ async fn pin(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<PinView>,
-) -> Result<At<Json<ConfigSet>>, Fault> {
+) -> Result<AtRevision<Json<ConfigSet>>, Fault> {
     let set: SetName = name(&set)?;
     let machine = machine(body.machine.as_ref())?;
     let pin = Pin { version: body.version, by: body.by, why: body.why };
@@ -230,7 +230,7 @@ async fn unpin(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Unpin>,
-) -> Result<At<Json<ConfigSet>>, Fault> {
+) -> Result<AtRevision<Json<ConfigSet>>, Fault> {
     let set: SetName = name(&set)?;
     let machine = machine(body.machine.as_ref())?;
     change(&api, &reader, &write, &set, Command::PinSet { set: set.clone(), machine, pin: None }).await
@@ -248,7 +248,7 @@ async fn resync(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Resync>,
-) -> Result<At<Json<ConfigSet>>, Fault> {
+) -> Result<AtRevision<Json<ConfigSet>>, Fault> {
     let set: SetName = name(&set)?;
     let machines = body.machines.iter().map(|machine| name(machine)).collect::<Result<Vec<_>, _>>()?;
     change(&api, &reader, &write, &set, Command::Resync { set: set.clone(), machines }).await
@@ -268,7 +268,7 @@ async fn steer(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<SteerRollout>,
-) -> Result<At<Json<ConfigSet>>, Fault> {
+) -> Result<AtRevision<Json<ConfigSet>>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read_linearizable().await?;
     let stored_set = state.set(&set).ok_or_else(|| not_found("config", &set))?;
@@ -308,7 +308,7 @@ async fn member(
     fresh: Freshness,
     Path((set, machine)): Path<(String, String)>,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let machine: MachineName = name(&machine)?;
     check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
@@ -321,5 +321,5 @@ async fn member(
         SyncPhase::Applied if member.connected => StatusCode::OK,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    Ok(At(state.revision(), (status, Json(member)).into_response()))
+    Ok(AtRevision(state.revision(), (status, Json(member)).into_response()))
 }

@@ -26,7 +26,7 @@ use crate::content::{Base, ContentError, Ready};
 use crate::extract::{Body, NoParams, Params, Write, check_applied, digest, name};
 use crate::limits::{DELTAS_KEPT_BYTES_MAX, PUBLISH_TRIES};
 use crate::problem;
-use crate::response::{At, Fault, tagged};
+use crate::response::{AtRevision, Fault, tagged};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(publish)).routes(routes!(rollback))
@@ -45,7 +45,7 @@ async fn publish(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Publish>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let parent = write.parent(body.parent)?;
     let manifest = digest(&body.manifest)?;
@@ -92,7 +92,7 @@ async fn rollback(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Rollback>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read_linearizable().await?;
     if let Some(response) = replayed(&api, &write, &state, &set).filter(|_| !write.dry_run) {
@@ -114,7 +114,7 @@ pub(crate) fn replayed(
     write: &Write,
     state: &ClusterState,
     set: &SetName,
-) -> Option<Result<At<Response>, Fault>> {
+) -> Option<Result<AtRevision<Response>, Fault>> {
     let (revision, number) = (0..=PUBLISH_TRIES).find_map(|step| {
         let stored = api.stored_reply(write, step, state)?;
         let replies = match &stored.reply {
@@ -129,9 +129,14 @@ pub(crate) fn replayed(
     Some(created(state, set, number, revision))
 }
 
-fn created(state: &ClusterState, set: &SetName, number: u64, revision: Revision) -> Result<At<Response>, Fault> {
+fn created(
+    state: &ClusterState,
+    set: &SetName,
+    number: u64,
+    revision: Revision,
+) -> Result<AtRevision<Response>, Fault> {
     let version = published(state, set, number, revision)?;
-    Ok(At(revision, tagged(StatusCode::CREATED, number, view::version(set, version))))
+    Ok(AtRevision(revision, tagged(StatusCode::CREATED, number, view::version(set, version))))
 }
 
 pub(crate) async fn commit(
@@ -142,7 +147,7 @@ pub(crate) async fn commit(
     manifest: Digest,
     author: String,
     message: String,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     for step in 0.. {
         // The local head is usually current, so the delta is computed during the quorum read. Nothing is proposed
         // without a quorum, because it might be committed long after the caller received an error.

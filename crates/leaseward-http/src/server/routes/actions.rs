@@ -26,7 +26,7 @@ use crate::extract::{Body, NoParams, Params, Write, name};
 use crate::limits::{ACTION_TIMEOUT, WAIT_MAX};
 use crate::model::{BeginPause, Duration, Operation};
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
 use crate::server::instances::check_single;
@@ -58,7 +58,7 @@ async fn exec(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<ExecCommand>,
-) -> Result<At<Json<ExecResult>>, Fault> {
+) -> Result<AtRevision<Json<ExecResult>>, Fault> {
     write.without_condition()?;
     let server = name(&server)?;
     let argv = body.command;
@@ -92,7 +92,7 @@ async fn exec(
         stderr_base64: BASE64_STANDARD.encode(stderr),
         truncated,
     };
-    Ok(At(ticket.id, Json(result)))
+    Ok(AtRevision(ticket.id, Json(result)))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -117,7 +117,7 @@ async fn reload(
     Path(server): Path<String>,
     Params(params): Params<ReloadParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_condition()?;
     let server = name(&server)?;
     let timeout_ms = timeout_ms(params.timeout)?;
@@ -151,7 +151,7 @@ async fn kill(
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
     write: Write,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_condition()?;
     let server: ServerName = name(&server)?;
     let state = api.read_linearizable().await?;
@@ -191,7 +191,7 @@ async fn suspend(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<BeginPause>,
-) -> Result<At<Response>, Fault> {
+) -> Result<AtRevision<Response>, Fault> {
     write.without_condition()?;
     let server: ServerName = name(&server)?;
     let state = api.read_linearizable().await?;

@@ -12,7 +12,7 @@ use crate::api::Api;
 use crate::extract::{Freshness, Params, name};
 use crate::model::{StringU64, Timeline, TimelineList};
 use crate::page::Page;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::server::history;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -43,7 +43,7 @@ async fn list(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<IncidentParams>,
-) -> Result<At<Json<TimelineList>>, Fault> {
+) -> Result<AtRevision<Json<TimelineList>>, Fault> {
     let server: Option<ServerName> = params.server.as_deref().map(name).transpose()?;
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let mut all = match &server {
@@ -57,5 +57,5 @@ async fn list(
     let key = |found: &Timeline| format!("{:020} {}", u64::MAX - found.incident.revision.0, found.server);
     all.sort_by_cached_key(key);
     let (items, next_page) = page.take(&api, all.into_iter(), key);
-    Ok(At(page.revision, Json(TimelineList { revision: page.revision.into(), items, next_page })))
+    Ok(AtRevision(page.revision, Json(TimelineList { revision: page.revision.into(), items, next_page })))
 }

@@ -18,7 +18,7 @@ use crate::extract::{Freshness, Params, name, not_found};
 use crate::limits::{LOG_LINES_DEFAULT, LOGGED_INSTANCES_MAX};
 use crate::model::Problem;
 use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{AtRevision, Fault};
 use crate::server::model::ServerOutput;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -50,7 +50,7 @@ async fn printed(
     fresh: Freshness,
     Path(server): Path<String>,
     Params(params): Params<LogParams>,
-) -> Result<At<Json<ServerOutput>>, Fault> {
+) -> Result<AtRevision<Json<ServerOutput>>, Fault> {
     reader.check_logs()?;
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
@@ -60,7 +60,7 @@ async fn printed(
     let machine: MachineName = match &params.machine {
         Some(machine) => name(machine)?,
         None if state.is_per_machine(&server) => {
-            return Ok(At(state.revision(), Json(instance_logs(&api, &state, &server, lines).await?)));
+            return Ok(AtRevision(state.revision(), Json(instance_logs(&api, &state, &server, lines).await?)));
         }
         None => {
             let at = found.assignment().map(|at| at.machine.clone()).or_else(|| found.last_machine.clone());
@@ -70,7 +70,10 @@ async fn printed(
     state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
 
     let lines = fetch(&api, &state, &server, &machine, lines).await?;
-    Ok(At(state.revision(), Json(ServerOutput { server: server.to_string(), machine: machine.to_string(), lines })))
+    Ok(AtRevision(
+        state.revision(),
+        Json(ServerOutput { server: server.to_string(), machine: machine.to_string(), lines }),
+    ))
 }
 
 /// Returns the logs of each instance in turn, with its machine before each line.
