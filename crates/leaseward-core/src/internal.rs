@@ -43,7 +43,7 @@ pub use crate::webhook::{DeliveryError, check_webhook, webhook_origin};
 
 /// Backups, and the restore and recovery of a data directory.
 pub mod backup {
-    pub use crate::voter::backup::check::{Checked, examine};
+    pub use crate::voter::backup::check::{VerifiedBackup, examine};
     pub use crate::voter::backup::format::append_ca;
     pub use crate::voter::backup::recover::{back_up, recover, recover_in_place};
     pub use crate::voter::backup::restore::{Progress, rehearse, restore, restore_with};

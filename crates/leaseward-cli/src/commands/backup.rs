@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use leaseward::backup::BackupError;
 use leaseward_core::internal::backup::{
-    self, Checked, Contents, Progress, Restored, append_ca, examine, recover_in_place, rehearse, restore_with,
+    self, Contents, Progress, Restored, VerifiedBackup, append_ca, examine, recover_in_place, rehearse, restore_with,
 };
 use leaseward_http::model::{BackupSurvey, Time};
 use leaseward_os::spawn_blocking;
@@ -328,12 +328,12 @@ fn check_complete(document: &Value) -> Result<(), Diagnostic> {
 }
 
 /// Verifies a backup.
-async fn check(file: PathBuf) -> Result<Checked, Diagnostic> {
+async fn check(file: PathBuf) -> Result<VerifiedBackup, Diagnostic> {
     let reading = spawn_blocking(move || examine(&file)).await;
     reading.map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?.map_err(backup_error)
 }
 
-fn checked_json(Checked { contents, state, sealed_ca }: &Checked) -> Value {
+fn checked_json(VerifiedBackup { contents, state, sealed_ca }: &VerifiedBackup) -> Value {
     let mut document = contents_json(contents);
     if let Ok(ca) = state.authority() {
         (document["ca"], document["has_ca"]) = (json!(short_id(ca.id)), json!(sealed_ca.is_some()));

@@ -26,7 +26,7 @@ use crate::client::Client;
 use crate::client::keepalive::KeepaliveOptions;
 use crate::machine::resume::resume;
 use crate::machine::{AgentConfig, AgentContext};
-use crate::timer::attempt::{Assignment, Ending};
+use crate::timer::attempt::{Assignment, AttemptEnd};
 use crate::timer::worker::{
     Executor, POLL_TIMEOUT, {self},
 };
@@ -106,7 +106,7 @@ impl Executor for Commands {
         pending().await
     }
 
-    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, Ending> {
+    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, AttemptEnd> {
         Box::pin(command::run(self.clone(), assignment))
     }
 

@@ -40,7 +40,7 @@ pub(crate) struct Assignment {
 }
 
 /// How a worker is done with an attempt.
-pub(crate) enum Ending {
+pub(crate) enum AttemptEnd {
     /// It has stopped, and may have done some of its work.
     Ended(AttemptResult),
     /// None of its code ran, and none will, so it uses no retry. The text says why, if that was an error.

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
 
-use super::attempt::{Assignment, Ending, STOP_TIMEOUT};
+use super::attempt::{Assignment, AttemptEnd, STOP_TIMEOUT};
 use super::calendar::run_id;
 use crate::BoxError;
 use crate::error::{LeaseLost, LostReason, Result};
@@ -75,7 +75,7 @@ pub(super) async fn call(
     handler: Handler,
     assignment: &Assignment,
     ttl: Duration,
-) -> (Ending, Option<HandlerTask>) {
+) -> (AttemptEnd, Option<HandlerTask>) {
     let (ended, (starts, mut started)) = (CancellationToken::new(), oneshot::channel());
     let run = TimerRun::new(assignment.clone(), ended.clone());
     let (ended, mut task) = (ended.drop_guard(), AbortOnDropHandle::new(host.spawn(handle(handler, run, starts))));
@@ -84,7 +84,7 @@ pub(super) async fn call(
     if timeout(ttl, &mut started).await.is_err() {
         started.close();
         if started.try_recv().is_err() {
-            return (Ending::NotStarted(String::new()), Some(task));
+            return (AttemptEnd::NotStarted(String::new()), Some(task));
         }
     }
 
@@ -99,7 +99,7 @@ pub(super) async fn call(
             let Ok(joined) = timeout(left, &mut task).await else {
                 let output = "the handler is still blocked after its timeout, and may overlap with the next attempt";
                 error!(timer = %assignment.timer, "{output}; raise the timeout, or call `TimerRun::check`");
-                return (Ending::Ended(AttemptResult { output: output.to_owned(), ..reason.into() }), Some(task));
+                return (AttemptEnd::Ended(AttemptResult { output: output.to_owned(), ..reason.into() }), Some(task));
             };
             (joined, Some(reason))
         }
@@ -110,7 +110,7 @@ pub(super) async fn call(
         false => Outcome::Interrupted.into(),
     });
     let outcome = stopped.filter(|_| result.outcome != Outcome::Succeeded).unwrap_or(result.outcome);
-    (Ending::Ended(AttemptResult { outcome, ..result }), None)
+    (AttemptEnd::Ended(AttemptResult { outcome, ..result }), None)
 }
 
 /// Waits until the handler must be dropped, and returns why. A worker that stops first gives it time to finish.

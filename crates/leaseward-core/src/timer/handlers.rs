@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use super::attempt::{Assignment, Ending};
+use super::attempt::{Assignment, AttemptEnd};
 use super::call::{Handler, call};
 use super::worker::{
     Executor, {self},
@@ -178,7 +178,7 @@ impl Executor for Handlers {
         std::future::pending().await
     }
 
-    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, Ending> {
+    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, AttemptEnd> {
         // Until an offer lacks the timer, the leader would assign the retry to this worker again.
         let (mut offered, timer, time_limit) =
             (self.offered.subscribe(), assignment.timer.clone(), assignment.stop_budget);
@@ -190,7 +190,7 @@ impl Executor for Handlers {
         else {
             return Box::pin(async move {
                 withdrawn.await;
-                Ending::NotStarted(String::new())
+                AttemptEnd::NotStarted(String::new())
             });
         };
 

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::attempt::{Assignment, Ending, STOP_TIMEOUT, tail};
+use super::attempt::{Assignment, AttemptEnd, STOP_TIMEOUT, tail};
 use super::stops::StopRequests;
 use crate::client::Client;
 use crate::client::clock::Moment;
@@ -54,7 +54,7 @@ pub(crate) trait Executor: Sync {
     }
 
     /// Runs an attempt, and returns once the worker is done with it.
-    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, Ending>;
+    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, AttemptEnd>;
 
     /// Waits until the attempts in progress are to be left to the next agent.
     fn exiting(&self) -> impl Future<Output = ()> + Send {
@@ -264,16 +264,16 @@ impl Worker<'_> {
 }
 
 /// Returns the attempt's report, or `None` if it goes on without this worker.
-async fn attempt(assignment: Assignment, work: BoxedFuture<'static, Ending>) -> Option<AttemptReport> {
+async fn attempt(assignment: Assignment, work: BoxedFuture<'static, AttemptEnd>) -> Option<AttemptReport> {
     let may_run = assignment.is_inherited || assignment.may_start().await;
     let started = Instant::now();
-    let ending = if may_run { work.await } else { Ending::NotStarted(String::new()) };
+    let ending = if may_run { work.await } else { AttemptEnd::NotStarted(String::new()) };
     let result = match ending {
-        Ending::Ended(result) => {
+        AttemptEnd::Ended(result) => {
             AttemptResult { duration_ms: result.duration_ms.or(Some(super::millis(started.elapsed()))), ..result }
         }
-        Ending::NotStarted(output) => AttemptResult { output, ..AttemptResult::not_started() },
-        Ending::Detached => return None,
+        AttemptEnd::NotStarted(output) => AttemptResult { output, ..AttemptResult::not_started() },
+        AttemptEnd::Detached => return None,
     };
     let result = AttemptResult { output: tail(&result.output), ..result };
     Some(AttemptReport { timer: assignment.timer, token: assignment.run.attempt.token, result })

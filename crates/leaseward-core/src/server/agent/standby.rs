@@ -78,9 +78,14 @@ impl Worker {
 }
 
 /// The result that counts, once a run has confirmed it.
-type Settled = Option<Result<(), Failure>>;
+type ConfirmedResult = Option<Result<(), Failure>>;
 
-async fn check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder, publish: watch::Sender<Settled>) {
+async fn check(
+    supervisor: &Supervisor,
+    kind: CheckKind,
+    order: &StandbyOrder,
+    publish: watch::Sender<ConfirmedResult>,
+) {
     let mut verdict = Verdict { passed: order.passed, contradictions: 0 };
     loop {
         let before = verdict.passed;
@@ -101,7 +106,7 @@ async fn report(
     reporter: &Reporter,
     kind: CheckKind,
     mut orders: watch::Receiver<StandbyOrder>,
-    mut results: watch::Receiver<Settled>,
+    mut results: watch::Receiver<ConfirmedResult>,
 ) {
     loop {
         let StandbyOrder { server, epoch, passed, .. } = orders.borrow_and_update().clone();

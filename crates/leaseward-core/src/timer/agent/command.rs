@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::Commands;
-use crate::timer::attempt::{Assignment, Ending, STOP_TIMEOUT};
+use crate::timer::attempt::{Assignment, AttemptEnd, STOP_TIMEOUT};
 use crate::timer::{millis, run_id};
 
 /// What the agent saw of a command's end.
@@ -27,10 +27,10 @@ struct CommandEnd {
     stopped: Option<Outcome>,
 }
 
-pub(super) async fn run(commands: Commands, assignment: Assignment) -> Ending {
+pub(super) async fn run(commands: Commands, assignment: Assignment) -> AttemptEnd {
     let job = commands.sessions.job(assignment.session, &assignment.timer, assignment.run.attempt.token);
     let (started, command) = if assignment.is_inherited {
-        let Some(started) = job.started().await else { return Ending::NotStarted(String::new()) };
+        let Some(started) = job.started().await else { return AttemptEnd::NotStarted(String::new()) };
         info!(timer = %assignment.timer, token = %assignment.run.attempt.token, "timer attempt adopted");
         (started, job.adopt().await)
     } else {
@@ -45,12 +45,12 @@ pub(super) async fn run(commands: Commands, assignment: Assignment) -> Ending {
         Some(command) => supervise(&assignment, command, started, &commands.exiting).await,
         None => Some(CommandEnd::default()),
     };
-    let Some(end) = end else { return Ending::Detached };
+    let Some(end) = end else { return AttemptEnd::Detached };
 
     let recorded = job.exit().await;
     let duration = recorded.map_or_else(BootInstant::now, |record| record.at).saturating_since(started);
     let (outcome, exit) = conclude(&end, recorded, duration >= assignment.timeout());
-    Ending::Ended(AttemptResult { outcome, exit, duration_ms: Some(millis(duration)), output: job.output().await })
+    AttemptEnd::Ended(AttemptResult { outcome, exit, duration_ms: Some(millis(duration)), output: job.output().await })
 }
 
 async fn start(commands: &Commands, assignment: &Assignment, job: &Job) -> Result<Guarded, String> {
@@ -81,17 +81,17 @@ async fn start(commands: &Commands, assignment: &Assignment, job: &Job) -> Resul
 }
 
 /// A spec that cannot run has failed. A machine that cannot start a job gives it back, so that another one tries.
-async fn failed_start(assignment: &Assignment, job: &Job, output: String) -> Ending {
+async fn failed_start(assignment: &Assignment, job: &Job, output: String) -> AttemptEnd {
     let outcome = if job.started().await.is_some() {
         if job.exit().await.is_some() { Outcome::Failed } else { Outcome::Lost }
     } else {
         let user = assignment.run.spec.user.clone();
         if spawn_blocking(move || Account::lookup(user.as_deref()).is_ok()).await.unwrap_or(true) {
-            return Ending::NotStarted(output);
+            return AttemptEnd::NotStarted(output);
         }
         Outcome::Failed
     };
-    Ending::Ended(AttemptResult { output, ..outcome.into() })
+    AttemptEnd::Ended(AttemptResult { output, ..outcome.into() })
 }
 
 fn deadline(assignment: &Assignment) -> BootInstant {

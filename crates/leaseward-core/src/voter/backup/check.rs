@@ -52,12 +52,12 @@ pub fn verify(file: &Path) -> Result<Contents, BackupError> {
 /// # Errors
 /// As [`verify`].
 pub(super) fn inspect(file: &Path) -> Result<(Contents, Vec<(SetName, u64)>), BackupError> {
-    let Checked { contents, state, .. } = examine(file)?;
+    let VerifiedBackup { contents, state, .. } = examine(file)?;
     Ok((contents, state.omitted_versions().map(|(set, number)| (set.clone(), number)).collect()))
 }
 
 /// Everything in a verified backup, except its blobs.
-pub struct Checked {
+pub struct VerifiedBackup {
     /// The backup's header and counts.
     pub contents: Contents,
     /// The cluster state that the backup's records form.
@@ -70,7 +70,7 @@ pub struct Checked {
 ///
 /// # Errors
 /// As [`verify`].
-pub fn examine(file: &Path) -> Result<Checked, BackupError> {
+pub fn examine(file: &Path) -> Result<VerifiedBackup, BackupError> {
     read(open(file)?, file, |_| Ok(()))
 }
 
@@ -108,7 +108,7 @@ pub(super) fn read(
     from: impl Read,
     origin: &Path,
     mut keep: impl FnMut(Vec<(Digest, Vec<u8>)>) -> Result<(), BackupError>,
-) -> Result<Checked, BackupError> {
+) -> Result<VerifiedBackup, BackupError> {
     let (mut reader, head) = Reader::open(from)?;
     let mut records: Vec<(RecordKey, Record)> = Vec::new();
     let mut state: Option<State> = None;
@@ -169,7 +169,7 @@ pub(super) fn read(
         blobs: present.len() as u64,
         bytes,
     };
-    Ok(Checked { contents, state, sealed_ca: reader.sealed_ca })
+    Ok(VerifiedBackup { contents, state, sealed_ca: reader.sealed_ca })
 }
 
 /// The number of blobs in a batch, which share one wait for the disk.

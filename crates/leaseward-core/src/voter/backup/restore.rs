@@ -30,7 +30,7 @@ use leaseward_state::{Code, Generation, Revision, ServerName, State, UnixMillis}
 use leaseward_sync::BlobStore;
 use tokio::time::{Instant, sleep_until};
 
-use super::check::{Checked, Contents, examine, open, read};
+use super::check::{Contents, VerifiedBackup, examine, open, read};
 use super::format::BackupError;
 use super::marks::UsedGenerations;
 use super::peers;
@@ -207,7 +207,7 @@ impl Restore {
             self.outwait_old_generation(began, &mut prepared).await?;
         }
         let has_ca = prepared.has_ca;
-        let (Checked { contents, mut state, .. }, target) = spawn(move || {
+        let (VerifiedBackup { contents, mut state, .. }, target) = spawn(move || {
             let target = match target {
                 Target::Unfinished(target) => target,
                 Target::Recovered(survivor) => Unfinished::recover_in(*survivor).map_err(refused)?,
@@ -272,7 +272,7 @@ impl Restore {
     async fn prepare(&self) -> Result<Prepared, BackupError> {
         let this = self.clone();
         let (state, mut taken, peers) = spawn(move || {
-            let Checked { contents, state, .. } = verify_restorable(&this.file)?;
+            let VerifiedBackup { contents, state, .. } = verify_restorable(&this.file)?;
             let (cluster, mut taken) = (contents.head.cluster, UsedGenerations::by(contents.head.cluster));
             if !this.is_rehearsal {
                 check_same_cluster(&this.old_data, cluster)?;
@@ -350,7 +350,7 @@ fn state_of_generation(state: &State, generation: Generation) -> Result<State, B
     })
 }
 
-fn verify_restorable(file: &Path) -> Result<Checked, BackupError> {
+fn verify_restorable(file: &Path) -> Result<VerifiedBackup, BackupError> {
     if file.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {
         return Err(BackupError::Unfit(format!(
             "{} is a pipe, but a restore reads the backup twice: save it to a file first",
@@ -367,7 +367,7 @@ fn verify_restorable(file: &Path) -> Result<Checked, BackupError> {
 }
 
 /// Reads the backup again, and puts its blobs and its encrypted CA into the new directory.
-fn unpack(file: &Path, target: &Unfinished) -> Result<Checked, BackupError> {
+fn unpack(file: &Path, target: &Unfinished) -> Result<VerifiedBackup, BackupError> {
     let blob_error =
         |error: leaseward_sync::Error| BackupError::Directory { code: error.code().to_owned(), why: error.to_string() };
     let store = BlobStore::open(&target.path().join("blobs")).map_err(blob_error)?;
