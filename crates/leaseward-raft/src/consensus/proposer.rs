@@ -296,13 +296,12 @@ fn as_decoded(request: Request) -> Result<Request, NotCommitted> {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_state::config::links::Links;
-    use leaseward_state::config::spec::SetSpec;
-
     use std::assert_matches;
     use std::time::Duration;
 
     use leaseward_state::command::ServerReport;
+    use leaseward_state::config::links::Links;
+    use leaseward_state::config::spec::SetSpec;
     use leaseward_state::{FencingToken, ServerName, SessionId, Term};
 
     use super::*;
