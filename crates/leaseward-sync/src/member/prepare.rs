@@ -240,7 +240,7 @@ impl PreparedVersion {
             run.run_while(is_awaited)
         } else {
             // At the set's own path the hook would check the old files.
-            Err("with layout=files, `check.command` must use {tree} to see the new version".to_owned())
+            Err("with layout=files, `check.command` must use {tree} to see the new version".into())
         };
 
         // Remove the copies and the hook's own files before the version can become live.

@@ -360,7 +360,7 @@ impl Owner {
 
         // The server has failed, so its restart policy decides.
         let last = entry.failure_reason.clone().unwrap_or_else(|| exit.to_string().into());
-        entry.restarted.drain(..).for_each(|caller| drop(caller.send(Err(last.clone()))));
+        entry.restarted.drain(..).for_each(|caller| drop(caller.send(Err(last.to_string()))));
         let next = match entry.outcome {
             _ if is_paused => Next::GiveUp,
             Some(HookOutcome::TryLater) => Next::Restart(TRY_LATER_PAUSE),
