@@ -73,6 +73,6 @@ mod tests {
 
         let half = RESTORE_WAIT_TICK / 2;
         let rounds = [0, 1, 2, 3].map(|halves| planned(&mut ticks, &state, half * halves, Duration::ZERO));
-        assert_eq!(rounds, [(0, Some(2 * half)), (0, Some(half)), (1, None), (0, Some(2 * half))]);
+        assert_eq!(rounds, [(0, Some(2 * half)), (0, Some(half)), (1, Some(PERIOD_TICK)), (0, Some(2 * half))]);
     }
 }

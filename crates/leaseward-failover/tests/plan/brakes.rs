@@ -152,7 +152,7 @@ fn repeatedly_lost_machine_is_quarantined() {
     check(&mut world, &expect!["quarantine m1: quarantine: lost 3 times within 60 min\n"]);
     world.apply_plan();
     world.server("a", |_| ());
-    check(&mut world, &expect!["assign a to m2 (Started)\nagain in 10000 ms\n"]);
+    check(&mut world, &expect!["assign a to m2 (Started)\nagain in 7200000 ms\n"]);
     // A second one would leave too few.
     for _ in 0..3 {
         world.close("m3");

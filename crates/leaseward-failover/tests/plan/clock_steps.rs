@@ -11,8 +11,10 @@ const DAY: u64 = 86_400_000;
 /// Runs a test with each pattern of steps. The test calls its second argument to step the clock.
 fn with_steps(test: impl Fn(&mut World, &dyn Fn(&mut World))) {
     for days in [vec![11], vec![9], vec![11, 10], vec![9, 10], [12, 7].repeat(150)] {
-        let mut world = World::default();
+        // As in a real cluster, the first entry sets the level and the time, and is no step.
+        let mut world = World::at_level(0);
         world.wall_ahead = 10 * DAY;
+        world.finish_upgrade();
         world.machine_with("m1", |profile| profile.start_slots = 1);
         test(&mut world, &|world| {
             for day in &days {

@@ -164,7 +164,7 @@ pub(crate) fn raise_feature_level(state: &mut State, to: u32, events: &mut Vec<E
         return Err(Refusal::Outdated(format!("the feature level is already {}", state.feature_level())));
     }
     // The first entry of a cluster sets its level.
-    if state.revision() == Revision(1) {
+    if state.revision() == Revision(1) && state.feature_level() == 0 {
         set_initial_policy(state, to);
     }
     if to >= SAFE_DEFAULTS

@@ -196,6 +196,7 @@ fn the_deepest_transaction_is_decoded_and_the_costliest_refused() {
 #[test]
 fn a_lease_ends_with_its_keys_and_leaves_no_event() {
     let mut state = Driver::new().state;
+    state.take_touched();
     let (events, grant) = (state.events_kept(), Command::from(KvCommand::Grant { id: -7, ttl: 0 }));
     assert!(grant.opens_session() && grant.ttl_above(1_999).is_none());
     assert_eq!(apply(&mut state, grant.clone().by(Principal::Anonymous("a".into()))).kv_number(), Ok(-7));

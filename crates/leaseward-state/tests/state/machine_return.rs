@@ -44,13 +44,12 @@ fn resumed_session_updates_the_profile_and_lowers_the_fence_level() {
     let assign = Assign { server: server.clone(), machine: machine.clone(), session, after, fence, cause, term };
     apply(&mut state, Command::Assign(assign));
 
-    let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
-    let plain = MachineProfile { fence: FenceLevel::F2, labels, ..MachineProfile::default() };
+    let plain = MachineProfile { fence: FenceLevel::F2, start_slots: 2, ..MachineProfile::default() };
     assert_eq!(open(&mut state, &plain), session, "it is the same session");
     let record = state.machine(&machine).unwrap();
     let fence = state.server(&server).unwrap().assignment().unwrap().fence;
     assert_eq!((&record.profile, fence.level), (&plain, FenceLevel::F2));
-    assert_eq!(record.orders_revision, state.revision(), "new labels wake the agent");
+    assert_eq!(record.orders_revision, state.revision(), "a new profile wakes the agent");
 
     // A higher fence level does not apply to instances that are already running.
     open(&mut state, &guarded);
@@ -73,23 +72,25 @@ fn label_overrides_outlast_sessions_and_snapshots_but_not_the_machine() {
     let change = LabelChange { set: labels(&[("zone", "x")]), remove: ["disk".into()].into(), reset: [].into() };
     assert_eq!(label(change.clone()).feature_level(), 21);
 
-    let mut state = State::default();
-    open(&mut state, &profile("a"));
-    apply(&mut state, label(change));
-    let session = open(&mut state, &profile("b"));
-    assert_eq!(effective(&state), labels(&[("zone", "x"), ("rack", "b")]));
+    // At level 30, an agent can still change the labels that it declares.
+    for (mut state, [second, third]) in [(State::default(), ["a", "a"]), (State::at_level(30), ["b", "c"])] {
+        open(&mut state, &profile("a"));
+        apply(&mut state, label(change.clone()));
+        let session = open(&mut state, &profile(second));
+        assert_eq!(effective(&state), labels(&[("zone", "x"), ("rack", second)]));
 
-    apply(&mut state, Command::EndSession { session });
-    let mut state = State::restore(state.records()).unwrap();
-    let session = open(&mut state, &profile("c"));
-    assert_eq!(effective(&state), labels(&[("zone", "x"), ("rack", "c")]));
-    apply(&mut state, label(LabelChange { reset: ["zone".into()].into(), ..LabelChange::default() }));
-    assert_eq!(effective(&state), labels(&[("zone", "c"), ("rack", "c")]));
+        apply(&mut state, Command::EndSession { session });
+        let mut state = State::restore(state.records()).unwrap();
+        let session = open(&mut state, &profile(third));
+        assert_eq!(effective(&state), labels(&[("zone", "x"), ("rack", third)]));
+        apply(&mut state, label(LabelChange { reset: ["zone".into()].into(), ..LabelChange::default() }));
+        assert_eq!(effective(&state), labels(&[("zone", third), ("rack", third)]));
 
-    apply(&mut state, Command::EndSession { session });
-    apply(&mut state, Command::RemoveMachine { machine: machine.clone() });
-    open(&mut state, &profile("d"));
-    assert_eq!(effective(&state), profile("d").labels);
+        apply(&mut state, Command::EndSession { session });
+        apply(&mut state, Command::RemoveMachine { machine: machine.clone() });
+        open(&mut state, &profile("d"));
+        assert_eq!(effective(&state), profile("d").labels);
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use leaseward_state::command::OpenMachine;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::render_inputs::{RenderInputs, StaleReason};
 use leaseward_state::config::spec::{Layout, SetSpec};
+use leaseward_state::label::LabelChange;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, MachineName, Reply, SetName, State, Term, UnixMillis};
@@ -105,7 +106,8 @@ fn policy_that_changes_no_file_or_is_reverted_in_time_needs_no_report() {
 fn label_change_makes_a_report_stale_only_with_templates() {
     for (templates, expected) in [(true, Some(StaleReason::Terms)), (false, None)] {
         let mut world = World::new(SetSpec { templates, ..SetSpec::default() });
-        world.open_machine("b");
+        let change = LabelChange { set: [("zone".into(), "b".into())].into(), ..LabelChange::default() };
+        world.apply_ok(Command::LabelMachine { machine: world.machine.clone(), change: change.into() });
         assert_eq!(world.stale(), expected);
     }
 }
