@@ -189,7 +189,7 @@ fn stem(range: &KeyRange) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use leaseward_state::kv::{KvCommand, Op, Put};
-    use leaseward_state::{ClusterMillis, Command, Entry, Revision, Term, UnixMillis, feature};
+    use leaseward_state::{ClusterMillis, Command, Entry, Revision, Term, UnixMillis};
 
     use super::*;
 

@@ -299,7 +299,7 @@ fn delete(key: &kv::Bytes) -> Op {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_state::{ClusterMillis, Command, Entry, Revision, State, Term, UnixMillis, feature};
+    use leaseward_state::{ClusterMillis, Command, Entry, Revision, State, Term, UnixMillis};
 
     use super::*;
 
