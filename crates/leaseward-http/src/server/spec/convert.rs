@@ -143,8 +143,8 @@ impl ServerFile {
             with_service: self.with_service().map_err(invalid)?,
             per_machine: self.per_machine,
             preemptible: self.preemptible,
-            standby_check: to_check(&self.standby_check, CheckKind::Standby)?,
-            preference_check: to_check(&self.preference_check, CheckKind::Preference)?,
+            standby_check: to_check(&self.standby_check, standby::CheckKind::Standby)?,
+            preference_check: to_check(&self.preference_check, standby::CheckKind::Preference)?,
             unit: self.unit.clone(),
             inherited_timeouts: inherited_timeouts(self),
             ..ServerSpec::new([""; 0])
