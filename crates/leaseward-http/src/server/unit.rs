@@ -74,7 +74,7 @@ pub(crate) async fn survey(api: &Api, state: &State, name: &ServerName, spec: &S
         stored.session?;
         let found = api.replica.query_agent((*machine).clone(), AgentQueryKind::Unit(unit.clone())).await?;
         let setup = AgentQueryKind::UnitSetup { unit: unit.clone(), mounts: spec.mounts.clone() };
-        Some((found, api.replica.query_agent(machine.clone(), setup).await))
+        Some((found, api.replica.query_agent((*machine).clone(), setup).await))
     });
     let results = join_all(queries.collect::<Vec<_>>()).await;
 
