@@ -5,11 +5,11 @@ use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_state::Command;
 
 use crate::checker::Checker;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest};
 
 /// The largest step of a wall clock: three hours.
-const WALL_STEP_MAX: At = 3 * 3_600 * SECOND;
+const WALL_STEP_MAX: WorldTime = 3 * 3_600 * SECOND;
 
 /// The kinds of faults, by the names under which they are counted. The gate's seeds cover all of them.
 pub const FAULTS: &[&str] = &[
@@ -51,7 +51,7 @@ pub fn count_fault(checker: &Checker, kind: &'static str) {
 /// What ends a fault.
 enum Undo {
     Cuts(Vec<(usize, usize)>),
-    Flap(Vec<(usize, usize)>, At, bool),
+    Flap(Vec<(usize, usize)>, WorldTime, bool),
     Delay(Vec<(usize, usize)>),
     Hold(usize),
     Sleep(usize),
@@ -65,19 +65,19 @@ enum Undo {
 /// Injects random faults.
 pub struct Chaos {
     /// The longest time from one fault to the next.
-    pace: At,
+    pace: WorldTime,
     /// Whether clocks may violate the assumptions about them.
     breaks_clocks: bool,
     /// Whether an operator demotes and replaces voters.
     changes_voters: bool,
     /// What is to be undone, and when.
-    undo: Vec<(At, Undo)>,
+    undo: Vec<(WorldTime, Undo)>,
 }
 
 impl Chaos {
     /// Returns faults that come at this pace: the longest time from one to the next.
     #[must_use]
-    pub fn new(pace: At) -> Self {
+    pub fn new(pace: WorldTime) -> Self {
         Self { pace, breaks_clocks: false, changes_voters: true, undo: Vec::new() }
     }
 
@@ -94,7 +94,7 @@ impl Chaos {
     }
 
     /// Injects random faults into a cluster for this long.
-    pub fn run(&mut self, harness: &mut Harness, time: At) {
+    pub fn run(&mut self, harness: &mut Harness, time: WorldTime) {
         for id in 0..harness.world.machines.len() {
             self.skew_clocks(harness, id);
         }

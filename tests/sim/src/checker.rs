@@ -26,7 +26,7 @@ use leaseward::{FencingToken, LeaseName, ServerName, SetName};
 use leaseward_state::Term;
 use leaseward_state::config::Digest;
 
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 use crate::trace::Trace;
 
 pub(crate) use executions::ServerFault;
@@ -102,7 +102,7 @@ impl Checker {
     }
 
     /// Records a violation. Only the first one counts.
-    pub fn violated(&self, now: At, violation: &str) {
+    pub fn violated(&self, now: WorldTime, violation: &str) {
         self.trace.line(now, &format!("VIOLATED: {violation}"));
         self.lock().violation.get_or_insert_with(|| violation.to_owned());
     }
@@ -176,7 +176,7 @@ impl Checker {
     }
 
     /// Records a violation, unless clocks violate the assumptions about them.
-    fn violated_unless_clocks_are_broken(&self, now: At, violation: &str) {
+    fn violated_unless_clocks_are_broken(&self, now: WorldTime, violation: &str) {
         if self.are_clocks_broken() {
             self.count("beliefs that clocks broke");
         } else {
@@ -185,7 +185,7 @@ impl Checker {
     }
 
     /// Records that a session has ended although its owner is alive.
-    pub fn session_over(&self, now: At, owner: &str) {
+    pub fn session_over(&self, now: WorldTime, owner: &str) {
         self.count("sessions lost");
         if self.lock().keep_sessions {
             self.violated(now, &format!("a session of {owner} was ended although it renewed as well as it could"));
@@ -193,7 +193,7 @@ impl Checker {
     }
 
     /// Records the leader of a term.
-    pub fn record_leader(&self, now: At, term: Term, host: usize) {
+    pub fn record_leader(&self, now: WorldTime, term: Term, host: usize) {
         let other = *self.lock().leaders.entry(term).or_insert(host);
         if other != host {
             self.violated(now, &format!("hosts {other} and {host} both lead in term {term}"));
@@ -207,7 +207,7 @@ impl Checker {
     }
 
     /// Records which version of a config set is live on a member.
-    pub fn record_live_version(&self, now: At, member: usize, set: &SetName, version: u64) {
+    pub fn record_live_version(&self, now: WorldTime, member: usize, set: &SetName, version: u64) {
         let before = self.lock().members.insert((member, set.clone()), version);
         if before.is_some_and(|before| before > version) {
             self.violated(now, &format!("member {member} went from version {before:?} of {set} back to {version}"));

@@ -8,19 +8,19 @@ use std::time::Duration;
 use leaseward_raft::runtime::clock::ClockKind;
 
 /// True time since the world began, in nanoseconds.
-pub type At = u64;
+pub type WorldTime = u64;
 
 /// One millisecond of true time.
-pub const MS: At = 1_000_000;
+pub const MS: WorldTime = 1_000_000;
 
 /// One second of true time.
-pub const SECOND: At = 1_000 * MS;
+pub const SECOND: WorldTime = 1_000 * MS;
 
 /// A clock.
 #[derive(Debug, Clone, Copy)]
 struct Clock {
     reading: i128,
-    since: At,
+    since: WorldTime,
     /// How much faster than true time, in parts per million.
     ppm: i64,
     stopped: bool,
@@ -31,7 +31,7 @@ impl Clock {
         Self { reading, since: 0, ppm: 0, stopped: false }
     }
 
-    fn at(&self, now: At) -> i128 {
+    fn at(&self, now: WorldTime) -> i128 {
         if self.stopped {
             return self.reading;
         }
@@ -39,7 +39,7 @@ impl Clock {
         self.reading + passed + passed * i128::from(self.ppm) / 1_000_000
     }
 
-    fn change(&mut self, now: At, change: impl FnOnce(&mut Self)) {
+    fn change(&mut self, now: WorldTime, change: impl FnOnce(&mut Self)) {
         self.reading = self.at(now);
         self.since = now;
         change(self);
@@ -58,7 +58,7 @@ pub struct Clocks {
 impl Clocks {
     /// Returns clocks that begin somewhere; wall clocks of different hosts are a little apart.
     #[must_use]
-    pub fn new(offset: At) -> Self {
+    pub fn new(offset: WorldTime) -> Self {
         let begin = i128::from(offset);
         Self {
             raw: Clock::new(begin),
@@ -70,7 +70,7 @@ impl Clocks {
 
     /// Reads one.
     #[must_use]
-    pub fn read(&self, kind: ClockKind, now: At) -> Duration {
+    pub fn read(&self, kind: ClockKind, now: WorldTime) -> Duration {
         let clock = match kind {
             ClockKind::Raw => &self.raw,
             ClockKind::Monotonic => &self.monotonic,
@@ -82,7 +82,7 @@ impl Clocks {
     }
 
     /// From now on the raw clock and the others run so much faster than true time, in parts per million.
-    pub fn set_rates(&mut self, now: At, raw: i64, others: i64) {
+    pub fn set_rates(&mut self, now: WorldTime, raw: i64, others: i64) {
         self.raw.change(now, |clock| clock.ppm = raw);
         for clock in [&mut self.monotonic, &mut self.boot, &mut self.wall] {
             clock.change(now, |clock| clock.ppm = others);
@@ -90,21 +90,21 @@ impl Clocks {
     }
 
     /// Suspends or resumes the machine.
-    pub fn suspend(&mut self, now: At, asleep: bool) {
+    pub fn suspend(&mut self, now: WorldTime, asleep: bool) {
         for clock in [&mut self.raw, &mut self.monotonic] {
             clock.change(now, |clock| clock.stopped = asleep);
         }
     }
 
     /// Pauses or resumes the virtual machine. None of its clocks notices.
-    pub fn pause(&mut self, now: At, paused: bool) {
+    pub fn pause(&mut self, now: WorldTime, paused: bool) {
         for clock in [&mut self.raw, &mut self.monotonic, &mut self.boot, &mut self.wall] {
             clock.change(now, |clock| clock.stopped = paused);
         }
     }
 
     /// Steps the wall clock.
-    pub fn step_wall(&mut self, now: At, offset: i64) {
+    pub fn step_wall(&mut self, now: WorldTime, offset: i64) {
         self.wall.change(now, |clock| clock.reading += i128::from(offset));
     }
 }

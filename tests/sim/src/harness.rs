@@ -30,7 +30,7 @@ use tempfile::TempDir;
 pub use self::operator::OperatorRequest;
 use crate::chaos::count_fault;
 use crate::checker::Checker;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::host::{AT_NETWORK, Lost};
 use crate::mutant::Mutant;
 use crate::workload::{Workload, placement};
@@ -83,7 +83,7 @@ pub struct Harness {
     pub(crate) mutant: Option<Mutant>,
     requests: Arc<Mutex<VecDeque<OperatorRequest>>>,
     /// When each crashed host restarts.
-    reboots: BTreeMap<usize, At>,
+    reboots: BTreeMap<usize, WorldTime>,
     /// Voters whose disk went back in time.
     pub rolled_back: Vec<usize>,
     dir: TempDir,
@@ -433,7 +433,7 @@ impl Harness {
     }
 
     /// Runs for this long.
-    pub fn run_for(&mut self, time: At) {
+    pub fn run_for(&mut self, time: WorldTime) {
         let until = self.world.now + time;
         while self.world.now < until && self.is_passing() {
             self.step();
@@ -441,14 +441,14 @@ impl Harness {
     }
 
     /// Runs until a condition holds. If that takes too long it is a violation.
-    pub fn until(&mut self, description: &str, timeout: At, condition: impl FnMut(&mut Self) -> bool) {
+    pub fn until(&mut self, description: &str, timeout: WorldTime, condition: impl FnMut(&mut Self) -> bool) {
         if !self.poll_until(timeout, condition) && self.is_passing() {
             self.checker.violated(self.world.now, &format!("not within {} s: {description}", timeout / SECOND));
         }
     }
 
     /// Runs until the exact step in which a condition holds, or until that takes too long.
-    pub fn step_until(&mut self, timeout: At, condition: impl Fn(&Self) -> bool) {
+    pub fn step_until(&mut self, timeout: WorldTime, condition: impl Fn(&Self) -> bool) {
         let until = self.world.now + timeout;
         while self.is_passing() && self.world.now < until && !condition(self) {
             self.step();
@@ -456,7 +456,7 @@ impl Harness {
     }
 
     /// Runs until a condition holds. Returns false if that takes too long.
-    pub fn poll_until(&mut self, timeout: At, mut condition: impl FnMut(&mut Self) -> bool) -> bool {
+    pub fn poll_until(&mut self, timeout: WorldTime, mut condition: impl FnMut(&mut Self) -> bool) -> bool {
         let until = self.world.now + timeout;
         while self.is_passing() {
             if self.world.now.is_multiple_of(5 * MS) && condition(self) {
@@ -495,7 +495,7 @@ impl Harness {
     }
 
     /// Starts a host again after a while.
-    pub fn boot_after(&mut self, id: usize, after: At) {
+    pub fn boot_after(&mut self, id: usize, after: WorldTime) {
         self.reboots.insert(id, self.world.now + after);
     }
 

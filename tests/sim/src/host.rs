@@ -27,7 +27,7 @@ use rand::rngs::SmallRng;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, advance, sleep};
 
-use crate::clocks::{At, Clocks, MS};
+use crate::clocks::{Clocks, MS, WorldTime};
 use crate::files::Files;
 use crate::member;
 use crate::net::{
@@ -65,13 +65,13 @@ pub struct Host {
 struct Inner {
     clocks: Clocks,
     /// The step that is made, from and to in true time, and where the runtime's clock was when it began.
-    step: Option<(At, At, Instant)>,
-    now: At,
+    step: Option<(WorldTime, WorldTime, Instant)>,
+    now: WorldTime,
     powered: bool,
     running: bool,
     died: Option<String>,
     asleep: bool,
-    stalled_until: At,
+    stalled_until: WorldTime,
     are_workers_stuck: bool,
     /// How long its disk takes for each write to the log.
     write_latency: Duration,
@@ -87,7 +87,7 @@ struct Inner {
     /// The crashes at a disk operation since [`Host::reset_disk_crashes`].
     disk_crashes: usize,
     /// When its watchdog resets it. As a separate device, it counts true time through any suspend or stall.
-    resets_at: Option<At>,
+    resets_at: Option<WorldTime>,
 }
 
 impl Host {
@@ -163,7 +163,7 @@ impl Host {
 
     /// Returns the true time, as exact as this host's steps are.
     #[must_use]
-    pub fn now(&self) -> At {
+    pub fn now(&self) -> WorldTime {
         let inner = self.lock();
         match inner.step {
             Some((from, to, began)) => (from + began.elapsed().as_nanos() as u64).min(to),
@@ -193,7 +193,7 @@ impl Host {
 
     /// Has its watchdog reset it after this, unless it is petted again before.
     pub fn pet(&self, timeout: Duration) {
-        let at = self.now() + timeout.as_nanos() as At;
+        let at = self.now() + timeout.as_nanos() as WorldTime;
         self.lock().resets_at = Some(at);
     }
 
@@ -258,19 +258,19 @@ impl Host {
 
     /// Reads a clock at a true instant.
     #[must_use]
-    pub fn clock_at(&self, kind: ClockKind, at: At) -> Duration {
+    pub fn clock_at(&self, kind: ClockKind, at: WorldTime) -> Duration {
         self.lock().clocks.read(kind, at)
     }
 
     /// Changes its clocks.
-    pub fn change_clocks(&self, change: impl FnOnce(&mut Clocks, At)) {
+    pub fn change_clocks(&self, change: impl FnOnce(&mut Clocks, WorldTime)) {
         let mut inner = self.lock();
         let now = inner.now;
         change(&mut inner.clocks, now);
     }
 
     /// Its disk writes nothing until then.
-    pub fn stall_disk(&self, until: At) {
+    pub fn stall_disk(&self, until: WorldTime) {
         self.lock().stalled_until = until;
     }
 
@@ -455,7 +455,7 @@ impl Machine {
     }
 
     /// Starts its process; with power, if it had none.
-    pub fn boot(&mut self, now: At) {
+    pub fn boot(&mut self, now: WorldTime) {
         if self.runtime.is_some() {
             return;
         }
@@ -483,7 +483,7 @@ impl Machine {
     }
 
     /// Ends its process at once. Without power what was not synced is lost, as `seed` decides.
-    pub fn crash(&mut self, now: At, power_lost: Option<u64>) {
+    pub fn crash(&mut self, now: WorldTime, power_lost: Option<u64>) {
         if self.runtime.is_none() && power_lost.is_none() {
             return;
         }
@@ -525,7 +525,7 @@ impl Machine {
     }
 
     /// The machine sleeps, or wakes.
-    pub fn sleep(&mut self, now: At, asleep: bool) {
+    pub fn sleep(&mut self, now: WorldTime, asleep: bool) {
         if self.asleep != asleep && !self.paused {
             self.asleep = asleep;
             let mut inner = self.host.lock();
@@ -535,7 +535,7 @@ impl Machine {
     }
 
     /// Pauses or resumes the virtual machine.
-    pub fn pause(&mut self, now: At, paused: bool) {
+    pub fn pause(&mut self, now: WorldTime, paused: bool) {
         if self.paused != paused && !self.asleep {
             self.paused = paused;
             let mut inner = self.host.lock();
@@ -545,7 +545,7 @@ impl Machine {
     }
 
     /// Lets it run from one true instant to another.
-    pub fn step(&mut self, from: At, to: At) {
+    pub fn step(&mut self, from: WorldTime, to: WorldTime) {
         self.host.lock().now = from;
         if self.is_held() {
             return;

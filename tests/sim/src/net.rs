@@ -21,16 +21,16 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use self::congestion::Congestion;
-use crate::clocks::{At, MS};
+use crate::clocks::{MS, WorldTime};
 use crate::trace::Trace;
 
 pub use stream::{Listener, Stream, connect, listen};
 
 /// The retransmission delay for packets that a partition blocks.
-const RETRANSMIT_AFTER: At = 200 * MS;
+const RETRANSMIT_AFTER: WorldTime = 200 * MS;
 
 /// The interval at which streams are checked for timeouts.
-const POLL_INTERVAL: At = 250 * MS;
+const POLL_INTERVAL: WorldTime = 250 * MS;
 
 /// The network. Clones share it.
 #[derive(Clone)]
@@ -43,11 +43,11 @@ struct Inner {
     /// From one host to another.
     links: Vec<Vec<Link>>,
     /// When each link has transmitted its queue.
-    busy_until: Vec<Vec<At>>,
-    events: BinaryHeap<Reverse<(At, u64, Event)>>,
+    busy_until: Vec<Vec<WorldTime>>,
+    events: BinaryHeap<Reverse<(WorldTime, u64, Event)>>,
     sequence: u64,
     streams: BTreeMap<u64, Pair>,
-    last_checked: At,
+    last_checked: WorldTime,
     delivered: u64,
 }
 
@@ -82,11 +82,11 @@ pub struct Link {
     /// Nothing comes through.
     pub cut: bool,
     /// The shortest and the longest delay of a packet.
-    pub delay: (At, At),
+    pub delay: (WorldTime, WorldTime),
     /// The bandwidth. Excess bytes queue. `None` is unlimited.
     pub bytes_per_ms: Option<u64>,
     /// How long that queue may get before it drops packets. `None` is unlimited.
-    pub queue: Option<At>,
+    pub queue: Option<WorldTime>,
     /// The percentage of packets that are lost, and retransmitted with backoff.
     pub loses_percent: u8,
 }
@@ -100,7 +100,7 @@ enum Event {
     /// The next bytes of a stream, from this end.
     Bytes(u64, usize),
     /// This end gets the acknowledgement of so many bytes, after this round trip.
-    Acknowledged(u64, usize, usize, At),
+    Acknowledged(u64, usize, usize, WorldTime),
     /// This end learns that the stream is broken.
     Broken(u64, usize),
 }
@@ -116,7 +116,7 @@ struct Pair {
     opening: Opening,
     ends: [End; 2],
     /// Since when the stream has been blocked.
-    blocked_since: Option<At>,
+    blocked_since: Option<WorldTime>,
 }
 
 #[derive(Default)]
@@ -126,7 +126,7 @@ struct End {
     arrived: VecDeque<u8>,
     /// What this end sent and has not arrived; `None` is its end.
     sent: VecDeque<Option<Vec<u8>>>,
-    last_at: At,
+    last_at: WorldTime,
     ended: bool,
     broken: bool,
     /// The program does not have it any more.
@@ -181,12 +181,12 @@ impl Net {
 
     /// Returns how long a packet would now wait in the queue of this direction.
     #[must_use]
-    pub fn backlog(&self, from: usize, to: usize, now: At) -> At {
+    pub fn backlog(&self, from: usize, to: usize, now: WorldTime) -> WorldTime {
         self.lock().busy_until[from][to].saturating_sub(now)
     }
 
     /// Draws how long a packet takes between a host and the last one. Returns `None` if either direction is cut.
-    pub(crate) fn delay_to_last(&self, host: usize) -> Option<At> {
+    pub(crate) fn delay_to_last(&self, host: usize) -> Option<WorldTime> {
         let last = self.lock().nodes.len() - 1;
         (!self.is_cut(host, last) && !self.is_cut(last, host)).then(|| self.lock().delay(host, last))
     }
@@ -206,7 +206,7 @@ impl Net {
     }
 
     /// Breaks every stream between two hosts, like a firewall that has lost its state.
-    pub fn reset(&self, first: usize, other: usize, now: At) {
+    pub fn reset(&self, first: usize, other: usize, now: WorldTime) {
         let mut inner = self.lock();
         let ids: Vec<u64> =
             inner.streams.iter().filter(|(_, pair)| pair.is_between(first, other)).map(|(id, _)| *id).collect();
@@ -223,7 +223,7 @@ impl Net {
     }
 
     /// Delivers the packets that are due by `now`.
-    pub fn deliver(&self, now: At) {
+    pub fn deliver(&self, now: WorldTime) {
         let mut wakers = Vec::new();
         {
             let mut inner = self.lock();
@@ -262,12 +262,12 @@ impl Pair {
 }
 
 impl Inner {
-    fn push(&mut self, at: At, event: Event) {
+    fn push(&mut self, at: WorldTime, event: Event) {
         self.sequence += 1;
         self.events.push(Reverse((at, self.sequence, event)));
     }
 
-    fn delay(&mut self, from: usize, to: usize) -> At {
+    fn delay(&mut self, from: usize, to: usize) -> WorldTime {
         if from == to {
             return MS / 10;
         }
@@ -280,10 +280,10 @@ impl Inner {
     }
 
     /// Returns when these bytes are transmitted, after those already queued on the link.
-    fn transmitted_at(&mut self, from: usize, to: usize, now: At, bytes: usize) -> At {
+    fn transmitted_at(&mut self, from: usize, to: usize, now: WorldTime, bytes: usize) -> WorldTime {
         let Some(bytes_per_ms) = self.links[from][to].bytes_per_ms.filter(|_| from != to) else { return now };
         let busy = &mut self.busy_until[from][to];
-        *busy = now.max(*busy) + bytes as At * MS / bytes_per_ms.max(1);
+        *busy = now.max(*busy) + bytes as WorldTime * MS / bytes_per_ms.max(1);
         *busy
     }
 
@@ -297,7 +297,7 @@ impl Inner {
     }
 
     /// Sends one packet of a stream, after those before it.
-    fn send(&mut self, id: u64, side: usize, now: At, packet: Option<Vec<u8>>) {
+    fn send(&mut self, id: u64, side: usize, now: WorldTime, packet: Option<Vec<u8>>) {
         let Some(pair) = self.streams.get(&id) else { return };
         let (from, to) = (pair.ends[side].host, pair.ends[1 - side].host);
         let bytes = packet.as_ref().map_or(0, Vec::len);
@@ -317,7 +317,7 @@ impl Inner {
         self.push(at, Event::Bytes(id, side));
     }
 
-    fn handle(&mut self, event: Event, now: At, wakers: &mut Vec<Waker>) {
+    fn handle(&mut self, event: Event, now: WorldTime, wakers: &mut Vec<Waker>) {
         match event {
             Event::Open(id) => self.open(id, now, wakers),
             Event::Opened(id, open) => {
@@ -343,7 +343,7 @@ impl Inner {
         }
     }
 
-    fn open(&mut self, id: u64, now: At, wakers: &mut Vec<Waker>) {
+    fn open(&mut self, id: u64, now: WorldTime, wakers: &mut Vec<Waker>) {
         let Some(pair) = self.streams.get(&id) else { return };
         let (from, to) = (pair.ends[0].host, pair.ends[1].host);
         if pair.ends[0].lost || !self.nodes[to].powered {
@@ -365,7 +365,7 @@ impl Inner {
         self.push(now + return_delay, Event::Opened(id, accepted));
     }
 
-    fn arrive(&mut self, id: u64, side: usize, now: At, wakers: &mut Vec<Waker>) {
+    fn arrive(&mut self, id: u64, side: usize, now: WorldTime, wakers: &mut Vec<Waker>) {
         let Some(pair) = self.streams.get_mut(&id) else { return };
         let (from, to) = (pair.ends[side].host, pair.ends[1 - side].host);
         if !self.nodes[to].powered || (from != to && self.links[from][to].cut) || pair.is_blocked(side, &self.nodes) {
@@ -389,7 +389,7 @@ impl Inner {
 
     /// Breaks streams that have been silent for as long as a kernel waits, and removes those that both ends have
     /// dropped.
-    fn check_timeouts(&mut self, now: At) {
+    fn check_timeouts(&mut self, now: WorldTime) {
         let wait = UNACKNOWLEDGED_MAX.as_nanos() as u64;
         let mut broken = Vec::new();
         for (id, pair) in &mut self.streams {

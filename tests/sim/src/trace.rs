@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::clocks::{At, MS};
+use crate::clocks::{MS, WorldTime};
 
 /// The number of lines kept for debugging.
 const LINES_MAX: usize = 400;
@@ -34,7 +34,7 @@ impl Trace {
     }
 
     /// Records bytes that arrived on a stream.
-    pub fn bytes(&self, now: At, stream: u64, bytes: &[u8]) {
+    pub fn bytes(&self, now: WorldTime, stream: u64, bytes: &[u8]) {
         let mut inner = self.lock();
         inner.events += 1;
         let mut hash = fnv(inner.hash, &now.to_le_bytes());
@@ -43,7 +43,7 @@ impl Trace {
     }
 
     /// Records a human-readable event.
-    pub fn line(&self, now: At, text: &str) {
+    pub fn line(&self, now: WorldTime, text: &str) {
         let mut inner = self.lock();
         inner.events += 1;
         let line = format!("{:>10.3} {text}", now as f64 / (1_000 * MS) as f64);

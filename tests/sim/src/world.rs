@@ -10,18 +10,18 @@ use std::sync::Arc;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::clocks::{At, MS};
+use crate::clocks::{MS, WorldTime};
 use crate::host::{Host, Machine, Program};
 use crate::net::Net;
 use crate::trace::Trace;
 
 /// One step.
-pub const STEP: At = MS;
+pub const STEP: WorldTime = MS;
 
 /// Hosts on a network.
 pub struct World {
     /// True time.
-    pub now: At,
+    pub now: WorldTime,
     /// The hosts.
     pub machines: Vec<Machine>,
     /// The network.

@@ -12,7 +12,7 @@ use leaseward_raft::runtime::clock::ClockKind;
 use leaseward_state::server::ServerSpec;
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 use crate::host::Host;
 use crate::mutant::Mutant;
 
@@ -68,24 +68,24 @@ impl Shim {
         self.host.boots() == self.boot && self.host.is_on()
     }
 
-    fn is_in_time(&self, now: At) -> bool {
+    fn is_in_time(&self, now: WorldTime) -> bool {
         // Both clocks count from the boot.
         let counted = if self.broken == Some(Mutant::Timer) { ClockKind::Monotonic } else { ClockKind::Boot };
         let now = self.host.clock_at(counted, now);
         self.deadline.is_none_or(|deadline| now < deadline + self.kill_delay)
     }
 
-    fn is_alive(&self, now: At) -> bool {
+    fn is_alive(&self, now: WorldTime) -> bool {
         self.executes && self.is_current_boot() && self.is_in_time(now)
     }
 
     /// Returns whether it does anything at this instant.
-    pub(super) fn is_active(&self, now: At) -> bool {
+    pub(super) fn is_active(&self, now: WorldTime) -> bool {
         self.is_alive(now) && self.host.has_power()
     }
 
     /// Returns the exclusive resources that it has at this instant. A suspended machine does nothing.
-    fn resources(&self, now: At) -> impl Iterator<Item = &'static str> {
+    fn resources(&self, now: WorldTime) -> impl Iterator<Item = &'static str> {
         let is_active = self.is_current_boot() && self.host.has_power();
         let resources = [
             ("executes", self.is_alive(now)),
@@ -174,7 +174,7 @@ impl Checker {
         Some(fault)
     }
 
-    pub(crate) fn executes(&self, number: u64, now: At) -> bool {
+    pub(crate) fn executes(&self, number: u64, now: WorldTime) -> bool {
         self.lock().shims.get(&number).is_some_and(|shim| shim.is_alive(now))
     }
 
@@ -186,7 +186,7 @@ impl Checker {
     }
 
     /// Returns the spec with which a server executes.
-    pub(crate) fn running_spec(&self, now: At, server: &ServerName) -> Option<Arc<ServerSpec>> {
+    pub(crate) fn running_spec(&self, now: WorldTime, server: &ServerName) -> Option<Arc<ServerSpec>> {
         let inner = self.lock();
         inner.shims.values().find(|shim| shim.server == *server && shim.is_active(now)).map(|it| Arc::clone(&it.spec))
     }
@@ -197,7 +197,7 @@ impl Checker {
     }
 
     /// Returns the host on which a server executes.
-    pub(crate) fn host_of(&self, now: At, server: &str) -> Option<usize> {
+    pub(crate) fn host_of(&self, now: WorldTime, server: &str) -> Option<usize> {
         self.lock()
             .shims
             .values()
@@ -206,7 +206,7 @@ impl Checker {
     }
 
     /// Kills an instance. Returns whether it is dead.
-    pub fn kill(&self, number: u64, now: At) -> bool {
+    pub fn kill(&self, number: u64, now: WorldTime) -> bool {
         let mut inner = self.lock();
         let (stuck, stuck_server) = (inner.stuck.clone(), inner.stuck_server.clone());
         let Some(shim) = inner.shims.get_mut(&number) else { return true };
@@ -231,7 +231,7 @@ impl Checker {
     }
 
     /// Gives the file system of a dead instance to its successor, which has it mounted from now on.
-    pub(crate) fn take_over(&self, now: At, number: u64) {
+    pub(crate) fn take_over(&self, now: WorldTime, number: u64) {
         let mut inner = self.lock();
         let Some(Shim { server, host, token, .. }) = inner.shims.remove(&number) else { return };
         // An instance can mount and then stop before it executes. A run before that does not make its mount old.
@@ -245,7 +245,7 @@ impl Checker {
 
     /// Returns the instances that execute or have resources on a host, with their numbers.
     #[must_use]
-    pub fn instances_on(&self, host: usize, now: At) -> BTreeMap<u64, LocalInstance> {
+    pub fn instances_on(&self, host: usize, now: WorldTime) -> BTreeMap<u64, LocalInstance> {
         let inner = self.lock();
         let local = inner.shims.iter().filter(|(_, shim)| shim.host.id() == host && shim.is_current_boot());
         let found = |shim: &Shim| LocalInstance {
@@ -278,7 +278,7 @@ impl Checker {
     }
 
     /// Checks what executes at this instant, which host has each address, and what is mounted where.
-    pub fn check_executions(&self, now: At) {
+    pub fn check_executions(&self, now: WorldTime) {
         let mut inner = self.lock();
         inner.shims.retain(|_, shim| shim.is_current_boot());
         let active = inner.shims.values().filter(|shim| shim.is_active(now));

@@ -6,7 +6,7 @@
 use leaseward::{FencingToken, ServerName};
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 
 /// The relations that the operator has declared.
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl Checker {
     }
 
     /// Checks that no group executes on two machines.
-    pub(crate) fn check_groups(&self, now: At) {
+    pub(crate) fn check_groups(&self, now: WorldTime) {
         let with = self.lock().groups.with.clone();
         for (first, other) in with {
             if let (Some(first_host), Some(second_host)) =
@@ -44,7 +44,7 @@ impl Checker {
     }
 
     /// Checks the order of a start.
-    pub(crate) fn check_start(&self, now: At, server: &ServerName, token: FencingToken) {
+    pub(crate) fn check_start(&self, now: WorldTime, server: &ServerName, token: FencingToken) {
         let inner = self.lock();
         // An agent that restarts may start an instance again, while the cluster still counts it as running.
         let is_repeat = inner.started.get(server).is_some_and(|(started_token, _)| *started_token == token);
@@ -63,7 +63,7 @@ impl Checker {
 
     /// Checks the order of a planned stop. Dependents on other machines are exempt, because a stop does not wait for a
     /// lost machine.
-    pub(crate) fn check_stop(&self, now: At, host: usize, server: &ServerName, token: FencingToken) {
+    pub(crate) fn check_stop(&self, now: WorldTime, host: usize, server: &ServerName, token: FencingToken) {
         let inner = self.lock();
         let mut later = inner.shims.values().filter(|it| it.host.id() == host && it.token > token && it.is_active(now));
         let dependent = later.find(|it| inner.groups.after.contains(&(it.server.clone(), server.clone())));

@@ -11,7 +11,7 @@ use leaseward_state::config::Digest;
 use tokio::sync::watch;
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 use crate::host::Host;
 
 /// A lease that a program holds.
@@ -29,7 +29,7 @@ pub struct Hold {
 #[derive(Debug, Clone)]
 pub struct Write {
     /// When it arrives.
-    pub at: At,
+    pub at: WorldTime,
     /// The lease.
     pub lease: LeaseName,
     /// The token that it carries.
@@ -90,7 +90,7 @@ impl Checker {
     }
 
     /// Checks which holders consider each lease valid at this instant.
-    pub fn check_holders(&self, now: At) {
+    pub fn check_holders(&self, now: WorldTime) {
         let holds: Vec<(u64, Hold)> = self.lock().holds.iter().map(|(number, hold)| (*number, hold.clone())).collect();
         let mut valid_holders: BTreeMap<LeaseName, (FencingToken, Arc<Host>)> = BTreeMap::new();
         let mut holder = None;
@@ -128,7 +128,7 @@ impl Checker {
     }
 
     /// Delivers the writes that are due. The resource refuses a smaller token than it has seen (rule R7).
-    pub fn deliver_writes(&self, now: At) {
+    pub fn deliver_writes(&self, now: WorldTime) {
         let arrived: Vec<Write> = self.lock().writes.extract_if(.., |write| write.at <= now).collect();
         for write in arrived {
             let mut inner = self.lock();
@@ -157,7 +157,7 @@ impl Checker {
     }
 
     /// Checks that the cluster accepted fenced writes in token order, including those that were never acknowledged.
-    pub fn check_guarded(&self, now: At, state: &State) {
+    pub fn check_guarded(&self, now: WorldTime, state: &State) {
         let mut violations = Vec::new();
         for (set, (lease, sent)) in &self.lock().guards {
             let versions = state.set(set).into_iter().flat_map(|set| set.versions.values());
@@ -176,7 +176,7 @@ impl Checker {
     }
 
     /// Records that the cluster accepted a write that was fenced by this token.
-    pub fn guarded_write(&self, now: At, lease: &LeaseName, token: FencingToken, revision: u64) {
+    pub fn guarded_write(&self, now: WorldTime, lease: &LeaseName, token: FencingToken, revision: u64) {
         self.count("guarded writes");
         let mut inner = self.lock();
         let newest = inner.guarded.get(lease).copied();

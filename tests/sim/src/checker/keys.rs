@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use leaseward_test_support::keys::{FIRST_REVISION, Observation, Outcome, check_calls, check_watches};
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 
 #[derive(Default)]
 pub(super) struct Keys {
@@ -37,7 +37,7 @@ impl Checker {
     }
 
     /// Checks the history so far. The watchers must have caught up.
-    pub(crate) fn check_keys(&self, now: At) {
+    pub(crate) fn check_keys(&self, now: WorldTime) {
         let history = self.lock().keys.history.clone();
         if let Err(anomaly) = check_watches(&history).and_then(|()| check_calls(&history)) {
             self.violated(now, &anomaly);

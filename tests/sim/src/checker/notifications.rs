@@ -7,7 +7,7 @@ use std::sync::Arc;
 use leaseward_state::notify::{Delivery, EventKind, Notification};
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 
 #[derive(Default)]
 pub(super) struct Inbox {
@@ -23,7 +23,7 @@ impl Checker {
     }
 
     /// Returns whether the receiver accepts a delivery.
-    pub(crate) fn receive(&self, now: At, delivery: &Delivery) -> bool {
+    pub(crate) fn receive(&self, now: WorldTime, delivery: &Delivery) -> bool {
         let (mut inner, Delivery { number, notification, .. }) = (self.lock(), delivery);
         let Inbox { is_down: false, received, open } = &mut inner.inbox else { return false };
         let is_new = received.iter().all(|earlier| earlier.id(0) != notification.id(0));

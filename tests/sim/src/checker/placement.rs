@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use leaseward_state::Revision;
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 
 #[derive(Default)]
 pub(super) struct Standbys {
@@ -40,7 +40,7 @@ impl Checker {
     }
 
     /// Checks that `server` was not assigned to a machine that was known to be unfit.
-    pub(crate) fn check_standbys(&self, now: At, server: &str) {
+    pub(crate) fn check_standbys(&self, now: WorldTime, server: &str) {
         let inner = self.lock();
         let misplaced =
             inner.shims.values().filter(|it| it.server.as_str() == server).find(|it| {
@@ -68,7 +68,7 @@ impl Checker {
     }
 
     /// Checks that `server` was not started beside a known stray. A start on the stray's own machine adopts it.
-    pub(crate) fn check_strays(&self, now: At, server: &str) {
+    pub(crate) fn check_strays(&self, now: WorldTime, server: &str) {
         let mut inner = self.lock();
         let Some((stray, Some(since))) = inner.standbys.stray else { return };
         let started = inner.shims.values().find(|it| it.server.as_str() == server && since < it.token.revision());
@@ -97,7 +97,7 @@ impl Checker {
     }
 
     /// Checks that `server` was not started while its disk was known to be mounted without the lease.
-    pub(crate) fn check_stray_mount(&self, now: At, server: &str) {
+    pub(crate) fn check_stray_mount(&self, now: WorldTime, server: &str) {
         let inner = self.lock();
         let Some((stray, Some(since))) = inner.standbys.stray_mount else { return };
         let started = inner.shims.values().find(|it| it.server.as_str() == server && since < it.token.revision());
@@ -108,7 +108,7 @@ impl Checker {
         }
     }
 
-    pub(crate) fn check_anti_affinity(&self, now: At, pairs: &[(&str, &str)]) {
+    pub(crate) fn check_anti_affinity(&self, now: WorldTime, pairs: &[(&str, &str)]) {
         for (first, other) in pairs {
             if let Some(host) = self.host_of(now, first).filter(|host| self.host_of(now, other) == Some(*host)) {
                 self.violated(now, &format!("{first} and {other} must be apart, but both execute on host {host}"));

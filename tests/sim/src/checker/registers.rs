@@ -11,7 +11,7 @@ use leaseward_state::State;
 use leaseward_state::config::Digest;
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 
 /// What is known of one register.
 #[derive(Default)]
@@ -21,7 +21,7 @@ pub(super) struct Register {
     /// The version of each content that was ever sent, once known.
     sent: BTreeMap<Digest, Option<u64>>,
     /// Completed responses: their times, and the revisions that they reflect.
-    complete: Vec<(At, u64)>,
+    complete: Vec<(WorldTime, u64)>,
     /// The version that each revision showed.
     shown: BTreeMap<u64, u64>,
     acknowledged: u64,
@@ -33,9 +33,9 @@ pub(super) struct Register {
 #[derive(Debug, Clone, Copy)]
 pub struct RegisterResponse {
     /// When the request was sent.
-    pub began: At,
+    pub began: WorldTime,
     /// When the response arrived.
-    pub ended: At,
+    pub ended: WorldTime,
     /// The revision.
     pub revision: u64,
     /// The version.
@@ -109,7 +109,7 @@ impl Checker {
     }
 
     /// Checks that each publish was applied once, including those that were never acknowledged.
-    pub fn check_contents(&self, now: At, state: &State) {
+    pub fn check_contents(&self, now: WorldTime, state: &State) {
         let mut violations = Vec::new();
         for (set, register) in &mut self.lock().registers {
             for version in state.set(set).into_iter().flat_map(|set| set.versions.values()) {
@@ -126,7 +126,7 @@ impl Checker {
     }
 
     /// Checks that a voter has, at its own revision, every write that was acknowledged or read.
-    pub fn check_replica(&self, now: At, voter: usize, state: &State) {
+    pub fn check_replica(&self, now: WorldTime, voter: usize, state: &State) {
         let mut violations = Vec::new();
         for (set, register) in &self.lock().registers {
             let newest = state.set(set).map_or(0, |set| set.head);
@@ -142,7 +142,7 @@ impl Checker {
     }
 
     /// Checks that a state has every acknowledged write.
-    pub fn check_registers(&self, now: At, state: &State) {
+    pub fn check_registers(&self, now: WorldTime, state: &State) {
         let mut violations = Vec::new();
         for (set, register) in &self.lock().registers {
             let newest = state.set(set).map_or(0, |set| set.head);
@@ -172,7 +172,7 @@ mod tests {
 
     /// The times of the request and the response, the revision, the version (which is also its content), and for a
     /// write its condition.
-    type RecordedResponse = (At, At, u64, u64, Option<Option<u64>>);
+    type RecordedResponse = (WorldTime, WorldTime, u64, u64, Option<Option<u64>>);
 
     /// Feeds responses to a checker.
     fn check_history(responses: &[RecordedResponse]) -> Option<String> {

@@ -10,7 +10,7 @@ use leaseward_state::server::Wanted;
 use leaseward_state::{Revision, SessionId, State};
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 
 #[derive(Default)]
 pub(super) struct Rollout {
@@ -23,7 +23,12 @@ pub(super) struct Rollout {
 
 impl Checker {
     /// `instances` gives each host and the name of its instance.
-    pub(crate) fn check_rollout(&self, now: At, state: &State, instances: impl Iterator<Item = (usize, ServerName)>) {
+    pub(crate) fn check_rollout(
+        &self,
+        now: WorldTime,
+        state: &State,
+        instances: impl Iterator<Item = (usize, ServerName)>,
+    ) {
         if state.revision() <= self.lock().rollout.seen {
             return;
         }

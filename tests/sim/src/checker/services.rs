@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use leaseward::{FencingToken, ServerName};
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 
 #[derive(Default)]
 pub(super) struct Service {
@@ -15,7 +15,7 @@ pub(super) struct Service {
 }
 
 impl Checker {
-    pub(crate) fn activate(&self, now: At, instance: u64, token: FencingToken) {
+    pub(crate) fn activate(&self, now: WorldTime, instance: u64, token: FencingToken) {
         self.count("service activations");
         self.lock().service.instances.insert(instance);
         let before = self.lock().service.token.replace(token);
@@ -38,13 +38,13 @@ impl Checker {
     }
 
     /// Returns the servers in which the service is active.
-    pub(crate) fn active_in(&self, now: At) -> Vec<ServerName> {
+    pub(crate) fn active_in(&self, now: WorldTime) -> Vec<ServerName> {
         let inner = self.lock();
         let hosts = inner.service.instances.iter().filter_map(|instance| inner.shims.get(instance));
         hosts.filter(|shim| shim.is_active(now)).map(|shim| shim.server.clone()).collect()
     }
 
-    pub(crate) fn check_service(&self, now: At) {
+    pub(crate) fn check_service(&self, now: WorldTime) {
         if let [first, other, ..] = self.active_in(now).as_slice() {
             self.violated_unless_clocks_are_broken(now, &format!("the service is active in both {first} and {other}"));
         }

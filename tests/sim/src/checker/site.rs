@@ -6,10 +6,10 @@ use leaseward::ServerName;
 use leaseward_state::notify::Problem;
 
 use super::Checker;
-use crate::clocks::{At, MS};
+use crate::clocks::{MS, WorldTime};
 
 /// A machine counts as back once the cluster has known of it for this long.
-const RETURN_KNOWN_AFTER: At = 300 * MS;
+const RETURN_KNOWN_AFTER: WorldTime = 300 * MS;
 
 /// A run of a fence hook. It goes on if only the process of its node dies.
 #[derive(Debug, Clone, Copy)]
@@ -18,7 +18,7 @@ pub(crate) struct HookRun {
     pub(crate) node: usize,
     pub(crate) target: usize,
     /// When it switches the target off.
-    pub(crate) due: At,
+    pub(crate) due: WorldTime,
 }
 
 /// What `status` says.
@@ -44,14 +44,14 @@ pub(crate) struct Site {
     /// The hosts whose power switch does not respond.
     pub(crate) broken_switches: BTreeSet<usize>,
     /// How long a fence hook takes.
-    pub(crate) hook_time: At,
+    pub(crate) hook_time: WorldTime,
     pub(crate) hooks: BTreeMap<u64, HookRun>,
     /// The hooks that have switched their target off.
     pub(crate) finished_hooks: BTreeSet<u64>,
     /// The hosts without a fault, from the end of the random faults on.
     pub(crate) repaired: BTreeSet<usize>,
     /// Since when the cluster has known of the current boot of each agent's host, unless it has been lost since.
-    pub(crate) known_since: BTreeMap<usize, At>,
+    pub(crate) known_since: BTreeMap<usize, WorldTime>,
     /// The voter that sends content to the others.
     pub(crate) sender: Option<usize>,
     /// The voter that should take the status next, and its response.
@@ -65,7 +65,7 @@ impl Checker {
     }
 
     /// Starts a fence hook. Returns its number.
-    pub(crate) fn start_hook(&self, now: At, node: usize, target: usize) -> u64 {
+    pub(crate) fn start_hook(&self, now: WorldTime, node: usize, target: usize) -> u64 {
         let mut inner = self.lock();
         inner.next += 1;
         let (number, due) = (inner.next, now + inner.site.hook_time);
@@ -74,7 +74,7 @@ impl Checker {
     }
 
     /// Checks a hook that switches its target off now. Only a node that works can end its hooks.
-    pub(crate) fn check_power_off(&self, now: At, hook: HookRun) {
+    pub(crate) fn check_power_off(&self, now: WorldTime, hook: HookRun) {
         let is_back = self.site(|site| {
             let since = site.known_since.get(&hook.target);
             site.repaired.is_superset(&[hook.node, hook.target].into())
@@ -87,7 +87,7 @@ impl Checker {
     }
 
     /// Checks a server that starts on a host now.
-    pub(crate) fn check_unfenced_start(&self, now: At, host: usize, server: &ServerName) {
+    pub(crate) fn check_unfenced_start(&self, now: WorldTime, host: usize, server: &ServerName) {
         if self.site(|site| site.hooks.values().any(|hook| hook.target == host)) {
             self.violated(now, &format!("{server} starts on host {host}, while a fence hook runs against it"));
         }

@@ -12,7 +12,7 @@ use leaseward_raft::runtime::clock::ClockKind;
 use leaseward_state::service::Position;
 
 use super::{Checker, Inner, Shim};
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 use crate::net::Net;
 
 /// The per-machine server, and the companion of its service.
@@ -64,7 +64,7 @@ struct Node {
 struct Process {
     shim: Option<u64>,
     attempt: u32,
-    ready_at: At,
+    ready_at: WorldTime,
     role: Role,
     has_stop_order: bool,
 }
@@ -123,21 +123,21 @@ impl Inner {
     }
 
     /// Returns the hosts whose instances act at this instant.
-    fn active_hosts(&mut self, now: At) -> Vec<usize> {
+    fn active_hosts(&mut self, now: WorldTime) -> Vec<usize> {
         let mut hosts: Vec<usize> = self.store.nodes.keys().copied().collect();
         hosts.retain(|host| self.node(*host).process.shim.is_some_and(|number| self.shims[&number].is_active(now)));
         hosts
     }
 
-    fn primary(&mut self, now: At) -> Option<usize> {
+    fn primary(&mut self, now: WorldTime) -> Option<usize> {
         self.active_hosts(now).into_iter().find(|host| self.store.nodes[host].is_primary())
     }
 
-    fn address(&self, now: At) -> Option<&Shim> {
+    fn address(&self, now: WorldTime) -> Option<&Shim> {
         self.shims.values().find(|it| it.server.as_str() == ADDRESS && it.is_active(now))
     }
 
-    fn lost_write(&self, now: At, winner: &Node) -> Option<String> {
+    fn lost_write(&self, now: WorldTime, winner: &Node) -> Option<String> {
         let is_overdue = |shim: &Shim| shim.deadline <= Some(shim.host.clock_at(ClockKind::Boot, now));
         let (Position(_, offset), newest) = (winner.position(), self.store.newest);
         if self.store.max_lag.is_some_and(|max_lag| offset + max_lag + UNREPORTED < newest.1) {
@@ -156,14 +156,14 @@ impl Inner {
 
 impl Checker {
     /// Returns a server's start attempt, and whether that has finished starting.
-    pub(crate) fn attempt(&self, now: At, host: usize, shim: u64) -> (u32, bool) {
+    pub(crate) fn attempt(&self, now: WorldTime, host: usize, shim: u64) -> (u32, bool) {
         let mut inner = self.lock();
         let process = &inner.node(host).process;
         if process.shim == Some(shim) { (process.attempt, process.ready_at <= now) } else { (0, true) }
     }
 
     /// Crashes a host's instance. It restarts in place at `ready_at`.
-    pub(crate) fn crash_instance(&self, host: usize, ready_at: At, loses_data: bool) {
+    pub(crate) fn crash_instance(&self, host: usize, ready_at: WorldTime, loses_data: bool) {
         self.count(if loses_data { "store logs lost" } else { "store crashes" });
         let mut inner = self.lock();
         let node = inner.node(host);
@@ -198,7 +198,7 @@ impl Checker {
     }
 
     /// Returns how far a host is behind `server`, if it replicates from that server.
-    pub(crate) fn lag(&self, now: At, net: &Net, host: usize, server: &str) -> Option<u64> {
+    pub(crate) fn lag(&self, now: WorldTime, net: &Net, host: usize, server: &str) -> Option<u64> {
         let from = self.host_of(now, server).filter(|from| is_connected(net, *from, host))?;
         let mut inner = self.lock();
         let (stream, end) = (inner.node(from).stream()?, inner.node(from).log.len());
@@ -220,7 +220,7 @@ impl Checker {
     }
 
     /// Makes a host the primary, and checks that it has every write that must survive.
-    pub(crate) fn promote(&self, now: At, host: usize, token: FencingToken) {
+    pub(crate) fn promote(&self, now: WorldTime, host: usize, token: FencingToken) {
         let mut inner = self.lock();
         inner.active_hosts(now);
         let (position, lost) = (inner.node(host).position(), inner.lost_write(now, &inner.store.nodes[&host]));
@@ -253,7 +253,7 @@ impl Checker {
     }
 
     /// Rewinds a host's log and connects it to `server`. Returns false unless that is the primary, and is reachable.
-    pub(crate) fn follow(&self, now: At, net: &Net, host: usize, server: &str) -> bool {
+    pub(crate) fn follow(&self, now: WorldTime, net: &Net, host: usize, server: &str) -> bool {
         if self.primary(now) == Some(host) {
             self.violated(now, &format!("the primary on host {host} is told to follow {server}"));
         }
@@ -271,7 +271,7 @@ impl Checker {
     }
 
     /// Appends one write, and feeds the replicas.
-    pub(crate) fn step_store(&self, now: At, net: &Net) {
+    pub(crate) fn step_store(&self, now: WorldTime, net: &Net) {
         let inner = &mut *self.lock();
         let active = inner.active_hosts(now);
         for &from in &active {
@@ -297,7 +297,7 @@ impl Checker {
     }
 
     /// Checks the address against the activation for which it was assigned. It may outlast only a crash of that host.
-    pub(crate) fn check_address(&self, now: At) {
+    pub(crate) fn check_address(&self, now: WorldTime) {
         let inner = self.lock();
         let Some((token, host)) = inner.address(now).map(|it| (it.token, it.host.id())) else { return };
         let serving = inner.store.serving.range(..token).next_back().and_then(|(_, host)| *host);
@@ -307,12 +307,12 @@ impl Checker {
         }
     }
 
-    pub(crate) fn primary(&self, now: At) -> Option<usize> {
+    pub(crate) fn primary(&self, now: WorldTime) -> Option<usize> {
         self.lock().primary(now)
     }
 
     /// Returns the primary, if the address was started for its activation.
-    pub(crate) fn addressed_primary(&self, now: At) -> Option<usize> {
+    pub(crate) fn addressed_primary(&self, now: WorldTime) -> Option<usize> {
         let mut inner = self.lock();
         let host = inner.primary(now)?;
         (inner.address(now)?.token.0 > inner.store.nodes[&host].position().0).then_some(host)

@@ -8,7 +8,7 @@ use leaseward_state::Revision;
 use leaseward_state::config::Digest;
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 
 #[derive(Default)]
 pub(super) struct Tokens {
@@ -43,13 +43,13 @@ impl Checker {
         self.lock().tokens.newest
     }
 
-    pub(crate) fn token_accepted(&self, now: At, secret: Digest, at: Revision) {
+    pub(crate) fn token_accepted(&self, now: WorldTime, secret: Digest, at: Revision) {
         self.count("writes with tokens");
         self.lock().tokens.record_valid(secret, at);
         self.check_tokens(now);
     }
 
-    pub(crate) fn token_revoked(&self, now: At, at: Revision) {
+    pub(crate) fn token_revoked(&self, now: WorldTime, at: Revision) {
         self.count("tokens revoked");
         self.lock().tokens.revocations.insert(at);
         self.check_tokens(now);
@@ -60,7 +60,7 @@ impl Checker {
         self.lock().tokens.revocations.last() > Some(&at)
     }
 
-    fn check_tokens(&self, now: At) {
+    fn check_tokens(&self, now: WorldTime) {
         let violation = self.lock().tokens.violation();
         if let Some(message) = violation {
             self.violated(now, &message);

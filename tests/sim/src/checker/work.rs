@@ -8,7 +8,7 @@ use leaseward_state::timer::{HistoryEntry, Occurrence};
 use leaseward_state::{Generation, Revision, State};
 
 use super::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 use crate::host::Host;
 use crate::workload::work::RETRIES;
 
@@ -65,7 +65,7 @@ impl Checker {
         self.lock().work.changes.push(Change { sent, seen: state.now().0, revision: state.revision(), every_ms });
     }
 
-    pub(crate) fn attempt_began(&self, now: At, run: &TimerRun, due: Option<u64>) {
+    pub(crate) fn attempt_began(&self, now: WorldTime, run: &TimerRun, due: Option<u64>) {
         self.count(if run.attempt == 1 { "timer runs started" } else { "timer runs repeated" });
         let mut inner = self.lock();
         inner.work.first_due = inner.work.first_due.or(due);
@@ -110,7 +110,7 @@ impl Checker {
     }
 
     /// Checks every due time up to the newest completed run.
-    pub(crate) fn check_due_runs(&self, now: At, every_ms: u64) {
+    pub(crate) fn check_due_runs(&self, now: WorldTime, every_ms: u64) {
         let inner = self.lock();
         let Work { first_due, completed, excused, changes, .. } = &inner.work;
         let Some((first, last)) = first_due.zip(completed.last().copied()) else { return };

@@ -8,7 +8,7 @@ use leaseward_state::server::Wanted;
 
 use super::{Harness, OperatorRequest};
 use crate::checker::StoreFaults;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::host::Lost;
 
 /// How often the operator checks whether the servers run, once all faults have ended: for a minute in all.
@@ -16,7 +16,7 @@ const OPERATOR_CHECKS: usize = 12;
 
 /// The time for members to get a version without faults. They poll a possibly lagging voter for two seconds, and then
 /// another.
-const FOLLOW_TIMEOUT: At = 15 * SECOND;
+const FOLLOW_TIMEOUT: WorldTime = 15 * SECOND;
 
 impl Harness {
     /// Ends every fault.
@@ -114,7 +114,7 @@ impl Harness {
         for machine in &self.world.machines {
             machine.host.change_clocks(|clocks, now| clocks.set_rates(now, 0, 0));
         }
-        self.run_for(self.setup.ttl.as_nanos() as At * 2);
+        self.run_for(self.setup.ttl.as_nanos() as WorldTime * 2);
         self.checker.break_clocks(false);
     }
 

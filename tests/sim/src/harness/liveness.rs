@@ -12,15 +12,15 @@ use leaseward_state::{Command, State};
 
 use super::{Harness, OperatorRequest};
 use crate::checker::Status;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::workload::liveness::{VOTERS, host_of};
 use crate::workload::name;
 
 /// How long a state must last to count as the cluster's final one. It exceeds the TTL, so every loss has been noticed.
-const STEADY_FOR: At = 2 * SECOND;
+const STEADY_FOR: WorldTime = 2 * SECOND;
 
 /// How long the voters may take to find a broken link among themselves.
-const LINKS_KNOWN_WITHIN: At = 12 * SECOND;
+const LINKS_KNOWN_WITHIN: WorldTime = 12 * SECOND;
 
 /// What a person must do for a server that cannot run. `docs/explanation/guarantees.md` has the same list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Harness {
     }
 
     /// Checks the first invariant.
-    pub(crate) fn check_always_one(&mut self, bound: At) {
+    pub(crate) fn check_always_one(&mut self, bound: WorldTime) {
         let (deadline, mut steady_since) = (self.world.now + bound, None);
         while self.is_passing() {
             self.run_for(100 * MS);
@@ -182,7 +182,7 @@ impl Harness {
 
     /// Checks the second invariant, with the loss of the host of `voter` if one may fail, and otherwise of the machine
     /// that has no voter. `faults_changed` is when the last fault began or ended.
-    pub(crate) fn check_survivable(&mut self, faults_changed: At, voter: usize, bound: At) {
+    pub(crate) fn check_survivable(&mut self, faults_changed: WorldTime, voter: usize, bound: WorldTime) {
         self.run_for((faults_changed + LINKS_KNOWN_WITHIN).saturating_sub(self.world.now));
         let Some((status, state)) = self.status().zip(self.working_state()) else { return };
         let lost = if status.spare > 0 { voter + VOTERS } else { 2 * VOTERS };

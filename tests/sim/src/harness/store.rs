@@ -8,12 +8,12 @@ use leaseward_state::{Command, Revision, State};
 
 use super::{Harness, OperatorRequest};
 use crate::checker::{ADDRESS, STORE};
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::workload::services::{SERVICE, move_to};
 use crate::workload::{Workload, name, placement, store};
 
 /// Covers a whole rolling update, and the minute for which a planned move avoids a target that failed.
-const SETTLE_TIMEOUT: At = 100 * SECOND;
+const SETTLE_TIMEOUT: WorldTime = 100 * SECOND;
 
 impl Harness {
     pub(super) fn define_store(&mut self) {
@@ -53,7 +53,7 @@ impl Harness {
     }
 
     /// Waits until the store is healthy and up to date, all servers run, and nothing has been committed for `quiet`.
-    pub(crate) fn settle_store(&mut self, quiet: At) {
+    pub(crate) fn settle_store(&mut self, quiet: WorldTime) {
         let mut last = (Revision(0), 0);
         let has_settled = self.poll_until(SETTLE_TIMEOUT, |harness| {
             let now = harness.world.now;

@@ -7,7 +7,7 @@ use leaseward_raft::runtime::simulation::Accept;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{connect, listen};
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::host::Program;
 use crate::world::{World, address};
 
@@ -15,7 +15,7 @@ use crate::world::{World, address};
 const BYTES: usize = 2_000;
 
 /// When the last byte of each stream was there.
-type Arrivals = Arc<Mutex<Vec<At>>>;
+type Arrivals = Arc<Mutex<Vec<WorldTime>>>;
 
 fn receiver(arrivals: Arrivals) -> Program {
     Arc::new(move |host| {
@@ -55,7 +55,7 @@ fn sender(streams: usize) -> Program {
 }
 
 /// Returns the transfer time in milliseconds. The bandwidths are in bytes per millisecond.
-fn transfer_ms(streams: usize, forward: Option<u64>, reverse: Option<u64>) -> At {
+fn transfer_ms(streams: usize, forward: Option<u64>, reverse: Option<u64>) -> WorldTime {
     let mut world = World::new(1, &["from".to_owned(), "to".to_owned()], Path::new("/nowhere"));
     world.net.link(0, 1, |link| link.bytes_per_ms = forward);
     world.net.link(1, 0, |link| link.bytes_per_ms = reverse);

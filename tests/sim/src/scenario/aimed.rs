@@ -13,7 +13,7 @@ use super::elections::killed_leader;
 use super::fencing::{agent_dies, late_orders, machine_cut, machine_late, machine_sleeps, second_thoughts, stuck};
 use super::voters::{dies_after_restart, dies_in_change};
 use super::{Scenario, Setup, broken_clocks, capabilities, chaos, contenders, full_cluster, machines, upgrade};
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest};
 use crate::mutant::Mutant;
 
@@ -320,7 +320,7 @@ fn rates_apart(harness: &mut Harness) {
     harness.isolate(holder, voters, true);
     // The other client tries for the lease just after the voters have ended the holder's session.
     let other = harness.clients().find(|id| *id != holder).unwrap_or(holder);
-    let (ttl, delay) = (harness.setup.ttl.as_nanos() as At, harness.world.draw(0, 60) * MS);
+    let (ttl, delay) = (harness.setup.ttl.as_nanos() as WorldTime, harness.world.draw(0, 60) * MS);
     harness.run_for(ttl - ttl / 1_000 - 300 * MS);
     harness.world.machines[other].hold(true);
     harness.run_for(300 * MS + delay);

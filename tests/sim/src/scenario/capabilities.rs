@@ -16,7 +16,7 @@ use leaseward_state::{Command, TimerName};
 
 use super::{Scenario, contenders, full_cluster, machines};
 use crate::chaos::Chaos;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest, Setup};
 use crate::mutant::Mutant::Capability;
 use crate::workload::services::move_to;
@@ -90,7 +90,7 @@ pub(super) const ALL_WORKLOADS: Scenario = Scenario {
 };
 
 /// The time limit of each step of a script.
-const STEP_TIMEOUT: At = 30 * SECOND;
+const STEP_TIMEOUT: WorldTime = 30 * SECOND;
 
 fn write(harness: &mut Harness, command: Command) {
     harness.submit(OperatorRequest::Write(command));

@@ -8,7 +8,7 @@ use super::replicas::drain;
 use super::{Scenario, machines};
 use crate::chaos::Chaos;
 use crate::checker::{ADDRESS, STORE, StoreFaults};
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, Setup};
 use crate::workload::services::move_to;
 use crate::workload::store::{define_instances, define_service};
@@ -72,7 +72,7 @@ struct Churn {
     release: u64,
     service_release: u64,
     hooks: u64,
-    undo: Vec<(At, Undo)>,
+    undo: Vec<(WorldTime, Undo)>,
 }
 
 impl Churn {
@@ -89,7 +89,7 @@ impl Churn {
 
     /// Acts on the primary while no replica can catch up, for long enough that a planned move is rolled back.
     fn stall_replication(&mut self, harness: &mut Harness) {
-        self.undo_until(harness, At::MAX);
+        self.undo_until(harness, WorldTime::MAX);
         harness.poll_until(3 * SECOND, |harness| harness.is_store_healthy());
         let Some(primary) = harness.checker.primary(harness.world.now) else { return };
         harness.world.log("replication stalls");
@@ -144,7 +144,7 @@ impl Churn {
         None
     }
 
-    fn undo_until(&mut self, harness: &mut Harness, now: At) {
+    fn undo_until(&mut self, harness: &mut Harness, now: WorldTime) {
         for (_, undo) in self.undo.extract_if(.., |(at, _)| *at <= now) {
             match undo {
                 Undo::Command(command) => harness.operate(*command),
@@ -174,7 +174,7 @@ fn start_all() -> Command {
     Command::SetWanted { server: name(STORE), wanted: Wanted::Running }
 }
 
-fn fault(harness: &mut Harness, host: usize, duration: At) -> Option<Undo> {
+fn fault(harness: &mut Harness, host: usize, duration: WorldTime) -> Option<Undo> {
     let choice = harness.world.draw(0, 15);
     let description = match choice {
         // No rule can stop a promotion by hand after the instance has reported its position.

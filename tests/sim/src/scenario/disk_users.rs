@@ -6,14 +6,14 @@ use leaseward_state::server::{Mount, ServerSpec, Wanted};
 
 use super::Scenario;
 use super::liveness::{MEMBER, define, on, runs_on, site, until_status_has, with_disk};
-use crate::clocks::{At, SECOND};
+use crate::clocks::{SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest};
 use crate::mutant::Mutant;
 use crate::workload::liveness::VOTERS;
 use crate::workload::name;
 
 /// The time in which the leader would have acted.
-const DECISION: At = 3 * SECOND;
+const DECISION: WorldTime = 3 * SECOND;
 
 pub(super) const ALIAS: Scenario =
     Scenario { name: "disk-alias", setup: site, script: alias, detects: &[Mutant::Capability(SafetyRule::DiskUsers)] };

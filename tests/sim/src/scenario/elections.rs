@@ -4,13 +4,13 @@ use leaseward_raft::Timing;
 use leaseward_state::Command;
 
 use super::aimed::leader;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest};
 
 /// Kills the leader right after an append, several times. Jitter and disks vary, so only the fastest election must take
 /// less than a heartbeat.
 pub(super) fn killed_leader(harness: &mut Harness) {
-    let mut fastest = At::MAX;
+    let mut fastest = WorldTime::MAX;
     for _ in 0..8 {
         harness.run_for(SECOND);
         let old = leader(harness);

@@ -1,6 +1,6 @@
 //! Scenarios in which only the fence prevents two instances of a server.
 
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::Harness;
 
 /// The machine that runs the server, once there is one.
@@ -66,7 +66,7 @@ pub(super) fn machine_late(harness: &mut Harness) {
     for _ in 0..4 {
         let runner = runner(harness);
         for voter in harness.voters() {
-            let delay: At = harness.world.draw(150, 230) * MS;
+            let delay: WorldTime = harness.world.draw(150, 230) * MS;
             harness.world.net.link(voter, runner, |link| link.delay = (delay, delay + 10 * MS));
         }
         let wait = harness.world.draw(1_000, 2_000) * MS;

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 
 use super::{Scenario, machines};
 use crate::checker::Checker;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest, Setup};
 use crate::host::Host;
 use crate::mutant::Mutant;
@@ -39,10 +39,10 @@ pub(super) const DATABASE: Scenario = Scenario {
     detects: &[],
 };
 
-const STEP_TIMEOUT: At = 30 * SECOND;
+const STEP_TIMEOUT: WorldTime = 30 * SECOND;
 
 /// Well below the time after which a voter responds without news, so that a missed wake-up fails.
-const PROMPT_TIMEOUT: At = 3 * SECOND;
+const PROMPT_TIMEOUT: WorldTime = 3 * SECOND;
 
 const RESPONSES: &str = "template inputs received";
 

@@ -7,7 +7,7 @@ use leaseward_state::rules::SafetyRule::{
 };
 
 use super::{Scenario, chaos, contenders};
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest, Setup};
 use crate::mutant::Mutant::Capability;
 use crate::voter::Backend;
@@ -45,7 +45,7 @@ pub(super) const OUTAGE: Scenario = Scenario {
 };
 
 /// The time limit of each step of a script.
-const STEP_TIMEOUT: At = 30 * SECOND;
+const STEP_TIMEOUT: WorldTime = 30 * SECOND;
 
 fn setup() -> Setup {
     Setup { clients: 1, leases: 0, workloads: &[Workload::Keys], ..contenders() }
@@ -92,7 +92,7 @@ fn restore(harness: &mut Harness) {
     (0..seen).for_each(|_| write(harness, KvCommand::Txn(put("lost", "", 0).into())));
     until_store(harness, "later writes commit", |store| store.revision() > seen);
     // The holder may have renewed at this moment.
-    let valid_until = harness.world.now + ttl as At * SECOND;
+    let valid_until = harness.world.now + ttl as WorldTime * SECOND;
     harness.restore_cluster();
     if harness.leader_state().is_some_and(|state| state.kv().revision() <= seen || state.kv().history(seen).is_ok()) {
         harness.checker.violated(harness.world.now, "a watcher can resume across a restore");

@@ -12,17 +12,17 @@ use leaseward_state::standby::StandbyCheck;
 
 use super::{Scenario, Setup, machines};
 use crate::chaos::Chaos;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest};
 use crate::mutant::Mutant;
 use crate::workload::liveness::VOTERS;
 use crate::workload::{Workload, name};
 
 /// The bound after random faults. It covers the brake, a group's first retry elsewhere, and a hook of a lost leader.
-const BOUND: At = 150 * SECOND;
+const BOUND: WorldTime = 150 * SECOND;
 
 /// The bound in a staged scenario.
-const STAGED_BOUND: At = 20 * SECOND;
+const STAGED_BOUND: WorldTime = 20 * SECOND;
 
 const HOOK_TIMEOUT_MS: u64 = 8_000;
 
@@ -223,7 +223,7 @@ fn break_for_good(harness: &mut Harness) -> Vec<usize> {
     }
     match fault {
         3 => harness.isolate(voter, [(voter + 1) % VOTERS], true),
-        4 => harness.world.machines[voter].host.stall_disk(At::MAX),
+        4 => harness.world.machines[voter].host.stall_disk(WorldTime::MAX),
         _ => {}
     }
     repaired
@@ -296,7 +296,7 @@ fn orphaned_hook(harness: &mut Harness) {
 fn stalled_fencer(harness: &mut Harness) {
     start_slow_hook(harness);
     if let Some(leader) = harness.leader() {
-        harness.world.machines[leader].host.stall_disk(At::MAX);
+        harness.world.machines[leader].host.stall_disk(WorldTime::MAX);
     }
     harness.boot(MEMBER);
     harness.check_always_one(STAGED_BOUND);
@@ -326,7 +326,7 @@ fn busy_mount(harness: &mut Harness) {
     harness.check_always_one(STAGED_BOUND);
 
     harness.isolate(MEMBER, harness.voters(), true);
-    harness.run_for(harness.setup.ttl.as_nanos() as At * 3);
+    harness.run_for(harness.setup.ttl.as_nanos() as WorldTime * 3);
     harness.isolate(MEMBER, harness.voters(), false);
     harness.check_always_one(STAGED_BOUND);
     harness.until("the mount is taken over twice", 0, |harness| harness.checker.counted("mounts taken over") >= 2);

@@ -6,7 +6,7 @@ use leaseward_state::rules::SafetyRule;
 
 use super::{Scenario, machines};
 use crate::chaos::Chaos;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, Setup};
 use crate::mutant::Mutant::Capability;
 use crate::voter::Backend;
@@ -34,7 +34,7 @@ pub(super) const DATABASE: Scenario = Scenario {
 pub(super) const LOST_QUORUM: Scenario =
     Scenario { name: "lost-quorum", setup, script: lost_quorum, detects: &[Capability(SafetyRule::QuorumLossOnce)] };
 
-const STEP_TIMEOUT: At = 40 * SECOND;
+const STEP_TIMEOUT: WorldTime = 40 * SECOND;
 
 fn setup() -> Setup {
     Setup { workloads: &[Workload::Notifications], ..machines() }
@@ -57,7 +57,7 @@ fn define_receivers(harness: &mut Harness) {
 
 /// One voter is down, then two, then all. Each loss of the quorum is announced once, with its length.
 fn lost_quorum(harness: &mut Harness) {
-    const DOWN: At = 8 * SECOND;
+    const DOWN: WorldTime = 8 * SECOND;
     define_receivers(harness);
     harness.run_for(2 * SECOND);
     for down in 1..=3 {

@@ -10,7 +10,7 @@ use super::liveness::{
     Definition, MEMBER, define, on, pick, runs_on, site, until_status_has, {self},
 };
 use super::{Scenario, Setup};
-use crate::clocks::{At, SECOND};
+use crate::clocks::{SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest};
 use crate::mutant::Mutant::Capability;
 use crate::workload::liveness::VOTERS;
@@ -24,9 +24,9 @@ const GUEST: &str = "ocf = { agent = 'heartbeat:VirtualDomain' }";
 const CONTAINER: &str = "command = ['docker', 'run', 'db']";
 
 /// It exceeds [`GRACE`], and the time for which an agent must be stuck.
-const PATIENCE: At = 35 * SECOND;
+const PATIENCE: WorldTime = 35 * SECOND;
 
-const BOUND: At = 20 * SECOND;
+const BOUND: WorldTime = 20 * SECOND;
 
 pub(super) const RANDOM: Scenario = Scenario { name: "attachments", setup: site, script: random, detects: &[] };
 
@@ -88,7 +88,7 @@ fn stop_agent(harness: &mut Harness, id: usize) {
     harness.checker.site(|site| site.repaired.remove(&id));
 }
 
-fn until_runs_on(harness: &mut Harness, machine: usize, bound: At) {
+fn until_runs_on(harness: &mut Harness, machine: usize, bound: WorldTime) {
     harness.until(&format!("the server runs on m{machine}"), bound, |harness| runs_on(harness, 0) == Some(machine));
 }
 

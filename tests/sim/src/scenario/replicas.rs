@@ -12,7 +12,7 @@ use leaseward_state::service::Replication;
 
 use super::{Scenario, machines};
 use crate::checker::ADDRESS;
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, Setup};
 use crate::mutant::Mutant::Capability;
 use crate::workload::services::{SERVICE, move_to};
@@ -78,10 +78,10 @@ pub(super) const STRAY_MOUNT: Scenario =
     Scenario { name: "stray-mount", script: stray_mount, detects: &[Capability(MountStrays)], ..DISPLACEMENT };
 
 /// The time limit of each step. It is below the 10 s after which the leader gives up a wait.
-const STEP_TIMEOUT: At = 8 * SECOND;
+const STEP_TIMEOUT: WorldTime = 8 * SECOND;
 
 /// Enough for the leader to make a wrong decision, and for an agent to carry it out.
-const DECISION: At = 600 * MS;
+const DECISION: WorldTime = 600 * MS;
 
 fn store() -> Setup {
     Setup { voters: 1, agents: 3, servers: 0, workloads: &[Workload::Store], ..machines() }
@@ -208,7 +208,7 @@ fn replicas_stale(harness: &mut Harness) {
 }
 
 /// Both replicas fall behind, and the primary loses power. The round must wait for it.
-fn reboot_primary_after_lag(harness: &mut Harness, [primary, first, other]: [usize; 3], duration: At) {
+fn reboot_primary_after_lag(harness: &mut Harness, [primary, first, other]: [usize; 3], duration: WorldTime) {
     lag(harness, first, true);
     lag(harness, other, true);
     harness.run_for(duration);

@@ -14,7 +14,7 @@ use leaseward_test_support::tolerated::{SLOW_LINK_KILOBITS, SLOW_LINK_QUEUE, TTL
 
 use super::liveness::{MEMBER, cold_boot, define, on, site};
 use super::{Scenario, Setup, machines};
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest};
 use crate::mutant::Mutant;
 use crate::net::Link;
@@ -29,7 +29,7 @@ const B: usize = 1;
 const SERVERS: usize = 3;
 
 /// The time within which every server runs again: a TTL, an election, and a few commits at a distance.
-const BOUND: At = 40 * SECOND;
+const BOUND: WorldTime = 40 * SECOND;
 
 fn sites() -> Setup {
     let workloads = &[Workload::Liveness, Workload::Transfers];
@@ -89,7 +89,7 @@ fn set_round_trip(link: &mut Link, millis: u64) {
 /// Makes a link slow, with a router that queues packets for long, or fast again.
 pub(super) fn set_slow(link: &mut Link, is_slow: bool) {
     link.bytes_per_ms = is_slow.then_some(u64::from(SLOW_LINK_KILOBITS) / 8);
-    link.queue = is_slow.then_some(SLOW_LINK_QUEUE.as_nanos() as At);
+    link.queue = is_slow.then_some(SLOW_LINK_QUEUE.as_nanos() as WorldTime);
 }
 
 /// Sets the round trips in milliseconds between a and b, a and the witness, and b and the witness. Starts a server on
@@ -114,7 +114,7 @@ fn lead(harness: &mut Harness, leader: usize) {
 }
 
 /// Lets time pass, and fails as soon as a server would begin to stop.
-fn keep_running(harness: &mut Harness, time: At) {
+fn keep_running(harness: &mut Harness, time: WorldTime) {
     let stop_reason = |harness: &Harness| harness.checker.stop_reason(SERVERS, 0, TTL_LONG);
     harness.step_until(time, |harness| stop_reason(harness).is_some());
     if let Some(reason) = stop_reason(harness) {

@@ -16,7 +16,7 @@ use leaseward_test_support::tolerated::{
 
 use super::sites::set_slow;
 use super::{Scenario, full_cluster};
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, OperatorRequest, Setup};
 use crate::mutant::Mutant;
 use crate::net::{Firewall, Link};
@@ -102,7 +102,7 @@ fn run(harness: &mut Harness, actions: Vec<Action>) {
             }
             Action::Wait(time) => {
                 let stop_reason = |harness: &Harness| harness.checker.stop_reason(servers, leases, ttl);
-                harness.step_until(time.as_nanos() as At, |harness| stop_reason(harness).is_some());
+                harness.step_until(time.as_nanos() as WorldTime, |harness| stop_reason(harness).is_some());
                 if let Some(reason) = stop_reason(harness) {
                     harness.checker.violated(harness.world.now, &reason);
                 }
@@ -130,8 +130,8 @@ fn target_host(harness: &Harness, fault: Fault) -> usize {
 
 /// Injects or heals a fault.
 fn set(harness: &mut Harness, fault: Fault, host: usize, is_on: bool) {
-    let (size, variant) = (fault.size.as_nanos() as At, fault.choice & 2 == 0);
-    let stall = |id: usize| harness.world.machines[id].host.stall_disk(if is_on { At::MAX } else { 0 });
+    let (size, variant) = (fault.size.as_nanos() as WorldTime, fault.choice & 2 == 0);
+    let stall = |id: usize| harness.world.machines[id].host.stall_disk(if is_on { WorldTime::MAX } else { 0 });
     match fault.kind {
         Kind::Loss => all_links(harness, |link| link.loses_percent = if is_on { LOSS_PERCENT } else { 0 }),
         Kind::Delay => all_links(harness, |link| link.delay = if is_on { (size * 3 / 4, size) } else { (MS, 2 * MS) }),

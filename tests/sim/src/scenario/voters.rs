@@ -5,7 +5,7 @@ use leaseward_state::rules::SafetyRule;
 
 use super::aimed::leader;
 use super::{Scenario, contenders};
-use crate::clocks::{At, MS, SECOND};
+use crate::clocks::{MS, SECOND, WorldTime};
 use crate::harness::{Harness, Setup};
 use crate::mutant::Mutant;
 use crate::workload::Workload;
@@ -104,7 +104,7 @@ fn dies_before_replicating(harness: &mut Harness, change: &Shrinking) {
 
 /// Runs until the exact step in which a condition holds. Missing it is a violation, because the script would then test
 /// nothing.
-fn is_met(harness: &mut Harness, description: &str, timeout: At, condition: impl Fn(&Harness) -> bool) -> bool {
+fn is_met(harness: &mut Harness, description: &str, timeout: WorldTime, condition: impl Fn(&Harness) -> bool) -> bool {
     harness.step_until(timeout, &condition);
     if !condition(harness) && harness.is_passing() {
         harness.checker.violated(harness.world.now, &format!("not within {} s: {description}", timeout / SECOND));

@@ -12,7 +12,7 @@ use leaseward_state::UnixMillis;
 use tokio::sync::mpsc;
 
 use crate::checker::Checker;
-use crate::clocks::At;
+use crate::clocks::WorldTime;
 use crate::host::Host;
 
 const KEEP: usize = 2;
@@ -50,7 +50,7 @@ pub(crate) fn intact_backups(host: &Host) -> Vec<(UnixMillis, PathBuf)> {
     backups
 }
 
-pub(crate) fn check(host: &Host, checker: &Checker, now: At) {
+pub(crate) fn check(host: &Host, checker: &Checker, now: WorldTime) {
     let (total, intact) = (files(host).count(), intact_backups(host).len());
     if total <= KEEP {
         host.reset_disk_crashes();

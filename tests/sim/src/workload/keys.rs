@@ -17,14 +17,14 @@ use rand::{Rng, SeedableRng};
 
 use super::pause;
 use crate::checker::Checker;
-use crate::clocks::{At, MS};
+use crate::clocks::{MS, WorldTime};
 use crate::host::Host;
 
 /// The TTL of leases, in seconds.
 const TTL: i64 = 2;
 
 /// How long a holder relies on a lease. The margin allows for the rates of the clocks.
-const VALID_FOR: At = TTL as At * 990 * MS;
+const VALID_FOR: WorldTime = TTL as WorldTime * 990 * MS;
 
 /// Starts a voter's clients.
 pub(crate) fn start(host: &Arc<Host>, checker: &Checker, replica: &Replica) {
