@@ -443,7 +443,7 @@ pub struct RecordedView {
 
 fn decode_view(response: &RpcResponse) -> Option<MachineView> {
     let RpcResponse::Polled(bytes) = response else { return None };
-    Some(MachinePoll::decode(bytes.as_slice())?.read().0)
+    Some(MachinePoll::decode(bytes.as_slice())?.read())
 }
 
 /// Returns how many bytes follow the head of a frame of this kind.
