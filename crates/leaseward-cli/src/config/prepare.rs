@@ -100,7 +100,7 @@ impl NewVersion {
     /// Shows the changes, and asks for confirmation. The version then replaces only the one that was shown.
     async fn confirm(&mut self, session: &Session) -> Result<(), Diagnostic> {
         let (set, tree) = (self.set.as_str(), self.upload.tree());
-        let ignore = Patterns::new(&self.policy.stored_ignore()).unwrap_or_default();
+        let ignore = Patterns::new(&self.policy.ignore).unwrap_or_default();
         let mut preview = None;
         if session.api.is_dry_run() || plan::is_asked(session) {
             let shown = config_set(session, set).await?.map_or(0, |set| set.version);

@@ -7,13 +7,13 @@ use std::time::Duration;
 use leaseward_http::inherited_timeouts;
 use leaseward_http::model::{
     ConfigSetList, KeyPolicy, KvStatus, LabelReport, LayoutMode, MachineList, Policy, Problem, ServerFile, ServerList,
-    SetHookFile, SetPolicy, StatusReport,
+    SetPolicy, StatusReport,
 };
 use leaseward_machine::check_unit;
 use leaseward_machine::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_machine::doctor::{directory, host, program, server};
 use leaseward_state::Code;
-use leaseward_state::server::{FenceLevel, HookStep, InheritedTimeouts, ServerSpec};
+use leaseward_state::server::{FenceLevel, Hook, HookStep, InheritedTimeouts, ServerSpec};
 use leaseward_state::text::HIDDEN;
 use leaseward_sync::Owners;
 use rustix::thread::CapabilitySet;
@@ -248,12 +248,11 @@ fn check_set(policy: &SetPolicy, target: Option<PathBuf>) -> Vec<Finding> {
     };
     for (step, hook) in [("check", &policy.check), ("reload", &policy.reload)] {
         // A server's reload runs only where that server does, with its PATH and mounts.
-        let action = hook.as_ref().map(SetHookFile::action);
-        let Some(action) = action.filter(|action| action.server.is_none()) else { continue };
-        if !action.argv.first().is_some_and(is_in_set) {
-            findings.push(program::check("hook", &action.argv).about(step));
+        let Some(hook) = hook.as_ref().map(Hook::from).filter(|hook| hook.server.is_none()) else { continue };
+        if !hook.command.first().is_some_and(is_in_set) {
+            findings.push(program::check("hook", &hook.command).about(step));
         }
-        if let Some(user) = action.user.filter(|user| Owners::find(user).is_err()) {
+        if let Some(user) = hook.user.filter(|user| Owners::find(user).is_err()) {
             let fact = format!("user {user} does not exist");
             findings.push(bad("user", State::Failed, fact, "create the user, or correct `user`").about(step));
         }
