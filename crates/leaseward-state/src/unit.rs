@@ -43,7 +43,7 @@ pub use poll::{MountOrder, UnitOrders, UnitServer, UnitsPoll};
 pub use query::mounts::{StrayMount, disk_servers, stray_mounts};
 pub use query::timeouts::{inherited_timeouts, timed_spec};
 pub use query::{UNIT_GRACE_MS, UnitObstacle, unit_obstacle, unit_of, unit_reports, unit_servers, unit_wait};
-pub use spec::{check_name as check_unit_name, check_unit};
+pub use spec::{check_unit, check_unit_name};
 pub use timeouts::UnitTimeouts;
 
 document! {

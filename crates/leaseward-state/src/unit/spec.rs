@@ -13,7 +13,7 @@ const OWN_UNITS: [&str; 3] = ["leaseward", "leaseward-servers", "leaseward-shutd
 /// # Errors
 /// The first broken rule, with its fix.
 pub fn check_unit(unit: &str, spec: &ServerSpec) -> Result<(), String> {
-    check_name(unit)?;
+    check_unit_name(unit)?;
     if spec.kind != ServerKind::ResourcesOnly || !spec.command.is_empty() {
         return Err("`unit` replaces `command` and `ocf`: keep only one of them".into());
     }
@@ -39,7 +39,7 @@ pub fn check_unit(unit: &str, spec: &ServerSpec) -> Result<(), String> {
 ///
 /// # Errors
 /// Why it is not the name of a service that can be a server.
-pub fn check_name(unit: &str) -> Result<(), String> {
+pub fn check_unit_name(unit: &str) -> Result<(), String> {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b":-_.\\@".contains(&byte);
     if !unit.bytes().all(is_valid)
         || !unit.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '_')
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn only_the_name_of_a_service_is_accepted() {
         for unit in ["nginx.service", "postgresql@15-main.service", r"a@b\x2dc:d.e.service", "leaseward-app.service"] {
-            assert_eq!(check_name(unit), Ok(()));
+            assert_eq!(check_unit_name(unit), Ok(()));
         }
         for (unit, expected) in [
             ("nginx", "such as \"nginx.service\""),
@@ -85,11 +85,11 @@ mod tests {
             ("leaseward.service", "part of Leaseward"),
             ("leaseward-lease-nginx.service", "part of Leaseward"),
         ] {
-            assert!(check_name(unit).unwrap_err().contains(expected), "{unit}");
+            assert!(check_unit_name(unit).unwrap_err().contains(expected), "{unit}");
         }
         let long = format!("{}.service", "a".repeat(NAME_BYTES_MAX));
         for unit in ["", ".service", "../a.service", "-a.service", "a b.service", "a*.service", "a\n.service", &long] {
-            assert!(check_name(unit).unwrap_err().contains("must be a name"), "{unit}");
+            assert!(check_unit_name(unit).unwrap_err().contains("must be a name"), "{unit}");
         }
     }
 }
