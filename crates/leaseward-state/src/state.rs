@@ -19,8 +19,6 @@ mod restore;
 use self::capability::{Capability, Hooks};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::FEATURE_LEVEL;
-use crate::policy::apply::set_initial_policy;
 use crate::record::stored::stored;
 use crate::table::Single;
 use crate::token::{ClusterMillis, Generation, Revision, UnixMillis};
@@ -101,23 +99,7 @@ capabilities! {
     audit: crate::audit::AuditLog,
 }
 
-/// A new cluster at the current feature level, for tests and trial runs. A node starts from [`State::empty`].
-impl Default for State {
-    fn default() -> Self {
-        Self::at_level(FEATURE_LEVEL)
-    }
-}
-
 impl State {
-    /// Returns a cluster that was created at this feature level, without the entry that set the level. It serves tests
-    /// of the rules by which a stored log is replayed.
-    #[must_use]
-    pub fn at_level(feature_level: u32) -> Self {
-        let mut state = Self { feature_level, ..Self::empty(Generation(0)) };
-        set_initial_policy(&mut state, feature_level);
-        state
-    }
-
     /// Makes a change, and rolls it back if it is refused halfway.
     pub(crate) fn atomically(
         &mut self,

@@ -13,13 +13,14 @@ use leaseward_state::format::orders::Extended;
 use leaseward_state::machine::MachinePoll;
 use leaseward_state::named_polls::NamedPoll;
 use leaseward_state::poll::Respond;
+use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::service::{ReplicaPoll, ReplicaView};
-use leaseward_state::{MachineName, Revision};
+use leaseward_state::{Command, MachineName, Request, Revision};
 
 use crate::client::Client;
-use crate::client::negotiate::polled;
+use crate::client::negotiate::{polled, unexpected};
 use crate::error::Error;
-use crate::limits::{ATTEMPT, SHARED_BYTES_MAX, VIEW_WITHIN};
+use crate::limits::{ATTEMPT, SHARED_BYTES_MAX, VIEW_WITHIN, WRITE_WITHIN};
 
 impl Client {
     /// Long-polls for a machine's orders and config sets. Returns when they change from revision `known`, or after a
@@ -56,6 +57,22 @@ impl Client {
             self.rotate(turn).await;
         }
         view
+    }
+
+    /// Proposes an idempotent command, through a node that can decode it. The caller retries.
+    pub(crate) async fn write_negotiated(&self, command: Command) -> Result<(), Error> {
+        let needs = command.feature_level();
+        let request = RpcRequest::Propose(Request { key: None, named: false, command });
+        match self.request_at_level(Some(needs), &request, WRITE_WITHIN).await? {
+            RpcResponse::Proposed(outcome) => match Result::<Committed, NotCommitted>::from(outcome) {
+                Ok(committed) => super::retry::refused_or(committed).map(drop),
+                Err(error) => {
+                    self.rotate(self.turn()).await;
+                    Err(error.into())
+                }
+            },
+            other => Err(unexpected(&other)),
+        }
     }
 
     /// As [`Client::request_on`], but an agent's standing poll waits longer where renewals would detect a lost node.

@@ -8,34 +8,17 @@ use std::time::Duration;
 use leaseward_raft_proto::net::connection::Connection;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::poll::Respond;
-use leaseward_state::propose::{Committed, NotCommitted};
-use leaseward_state::{Code, Command, Reply, Request};
+use leaseward_state::{Code, Command, Reply};
 use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, is_node_specific};
 use crate::error::{Error, Result};
-use crate::limits::{ATTEMPT, RETRY_PAUSE, WRITE_WITHIN};
+use crate::limits::{ATTEMPT, RETRY_PAUSE};
 
 impl Client {
     /// Sends an idempotent request, and skips nodes that are silent or unavailable. Starts no attempt after `timeout`.
     pub(crate) async fn request_any(&self, request: &RpcRequest, timeout: Duration) -> Result<RpcResponse> {
         self.request_at_level(None, request, timeout).await
-    }
-
-    /// Proposes an idempotent command, through a node that can decode it. The caller retries.
-    pub(crate) async fn write_negotiated(&self, command: Command) -> Result<()> {
-        let needs = command.feature_level();
-        let request = RpcRequest::Propose(Request { key: None, named: false, command });
-        match self.request_at_level(Some(needs), &request, WRITE_WITHIN).await? {
-            RpcResponse::Proposed(outcome) => match std::result::Result::<Committed, NotCommitted>::from(outcome) {
-                Ok(committed) => super::retry::refused_or(committed).map(drop),
-                Err(error) => {
-                    self.rotate(self.turn()).await;
-                    Err(error.into())
-                }
-            },
-            other => Err(unexpected(&other)),
-        }
     }
 
     /// Returns the feature level that a connection's node can read. The connection remembers it.
@@ -65,7 +48,8 @@ impl Client {
         Ok(connection)
     }
 
-    async fn request_at_level(
+    /// As [`Client::request_any`], and also skips nodes below the level. Fails with `LW0107` if all are.
+    pub(super) async fn request_at_level(
         &self,
         needs: Option<u32>,
         request: &RpcRequest,

@@ -5,7 +5,7 @@ use super::query::key_history;
 use super::{ClusterPolicy, Pause, Policy, VOTERS_MIN_DEFAULT};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::{REPLICAS, SAFE_AT_CREATION, SAFE_DEFAULTS};
+use crate::feature::{FEATURE_LEVEL, REPLICAS, SAFE_AT_CREATION, SAFE_DEFAULTS};
 use crate::lease::apply::restore_wait::follow_restore_wait;
 use crate::limits::{CANDIDATES_MAX, VOTER_SILENCE_MS_MIN, VOTERS_MAX};
 use crate::machine::apply::{all_orders_changed, set_cordon};
@@ -15,7 +15,7 @@ use crate::server::apply::rearrange::exempt_misplaced;
 use crate::server::apply::{check_pause, pause_server};
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
-use crate::token::{Revision, UnixMillis};
+use crate::token::{Generation, Revision, UnixMillis};
 
 impl DocRow for KeyHistory {
     const TABLE: &str = "key_history";
@@ -37,7 +37,24 @@ impl Capability for ClusterPolicy {
     };
 }
 
+/// A new cluster at the current feature level, for tests and trial runs. A node starts from [`State::empty`].
+impl Default for State {
+    fn default() -> Self {
+        Self::at_level(FEATURE_LEVEL)
+    }
+}
+
 impl State {
+    /// Returns a cluster that was created at this feature level, without the entry that set the level. It serves tests
+    /// of the rules by which a stored log is replayed.
+    #[must_use]
+    pub fn at_level(feature_level: u32) -> Self {
+        let mut state = Self::empty(Generation(0));
+        state.raise_level(feature_level);
+        set_initial_policy(&mut state, feature_level);
+        state
+    }
+
     /// Returns the policy of the cluster.
     #[must_use]
     pub fn policy(&self) -> &Policy {
@@ -152,7 +169,7 @@ pub(crate) fn end_pauses(state: &mut State, events: &mut Vec<Event>) -> Outcome 
 }
 
 /// Gives a new cluster the defaults of its feature level.
-pub(crate) fn set_initial_policy(state: &mut State, level: u32) {
+fn set_initial_policy(state: &mut State, level: u32) {
     if level >= SAFE_AT_CREATION {
         state.policy.initial_level.insert((), level);
         state.policy.current.edit().voters_min = VOTERS_MIN_DEFAULT;
