@@ -11,7 +11,6 @@ use crate::net::connector::Connector;
 use crate::net::wire::{Hello, NodeStatus, RpcRequest, RpcResponse};
 use crate::replica::error::StartError;
 use crate::replica::local::exchange;
-use crate::replica::log::attach::refused;
 use crate::replica::membership::upgrade::REPORT_TIMEOUT;
 use crate::stored::Membership;
 use crate::types::NodeId;
@@ -29,7 +28,8 @@ pub(super) fn refusal(name: &str, level: u32) -> Option<String> {
 
 /// Refuses a peer that is too old.
 pub(super) fn check_one(peer: &NodeStatus) -> Result<(), StartError> {
-    refusal(&peer.name, peer.feature_level).map_or(Ok(()), |why| Err(refused(Code::PeerTooOld, why)))
+    let Some(why) = refusal(&peer.name, peer.feature_level) else { return Ok(()) };
+    Err(StartError::Refused { code: Code::PeerTooOld.into(), why })
 }
 
 /// Asks every node but `except` once, and refuses one that is too old. A node that is down may be upgraded before it
