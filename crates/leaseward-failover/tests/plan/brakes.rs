@@ -158,7 +158,7 @@ fn repeatedly_lost_machine_is_quarantined() {
         world.close("m3");
         world.restart_agent("m3");
     }
-    check(&mut world, &expect!["assign a to m2 (Started)\nagain in 10000 ms\n"]);
+    check(&mut world, &expect!["assign a to m2 (Started)\nagain in 7200000 ms\n"]);
     // Uncordoning a machine clears its losses.
     world.uncordon("m3");
     world.uncordon("m1");

@@ -46,7 +46,7 @@ fn running(watchdog_ms: Option<u64>, change: impl FnOnce(&mut ServerSpec)) -> Wo
 }
 
 /// Lets time pass under a leader that carries out its plans. The agents never report on disks, so those waits time out.
-fn wait(world: &mut World, millis: u64) {
+pub(crate) fn wait(world: &mut World, millis: u64) {
     world.apply_plan();
     world.now += ms(millis);
     for _ in 0..3 {

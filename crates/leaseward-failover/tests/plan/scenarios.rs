@@ -7,6 +7,7 @@ use leaseward_state::policy::Pause;
 use leaseward_state::server::{FenceLevel, Hook, HookStep, Mount, RestartPolicy, Wanted};
 use leaseward_state::{Term, UnixMillis};
 
+use crate::proofs::wait;
 use crate::world::{Rng, World, machines, ms};
 
 #[track_caller]
@@ -444,13 +445,16 @@ fn disk_that_relies_on_a_fence_hook_waits_for_proof() {
             vec![Mount { device: "/dev/x".into(), at: "/srv".into(), fs_type: "ext4".into(), options: vec![] }];
         spec.hooks.insert(HookStep::Fence, Hook::new(vec!["/bin/fence".into()], 1_000));
     });
-    world.apply_plan();
+    wait(&mut world, 0);
+    assert_eq!(world.machine_of("a").as_deref(), Some("m1"));
     world.close("m1");
     for now in [0, 3_600_000] {
         world.now = ms(now);
+        world.clock(now);
         let plan = world.plan_text();
         assert!(plan.contains("a waits") && !plan.contains("assign"), "{plan}");
     }
     world.dead("a", None);
-    assert!(world.plan_text().starts_with("assign a to m2"));
+    wait(&mut world, 0);
+    assert_eq!(world.machine_of("a").as_deref(), Some("m2"));
 }

@@ -82,10 +82,8 @@ pub(crate) fn pin_set(
 ) -> Outcome {
     let mut set = state.set(name).cloned().ok_or_else(|| not_found("config", name))?;
 
-    // A pin can outlive its machine, and must still be removable.
     if let Some(machine) = machine
         && state.machine(machine).is_none()
-        && !(pin.is_none() && set.pins.contains_key(&Some(machine.clone())))
     {
         return Err(not_found("machine", machine));
     }
