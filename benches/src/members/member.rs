@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use leaseward::client::Client;
 use leaseward::client::clock::Moment;
-use leaseward::client::keepalive::Keepalive;
+use leaseward::client::keepalive::Keeper;
 use leaseward_core::internal::simulated::{self, Polls};
 use leaseward_raft::net::wire::VersionOrder;
 use leaseward_raft::runtime::random;
@@ -90,7 +90,7 @@ impl Member {
     }
 
     /// Returns when the session has ended.
-    async fn count_expiry(&self, keepalive: &Keepalive) {
+    async fn count_expiry(&self, keepalive: &Keeper) {
         let mut status = keepalive.session_status();
         status.wait_for(|status| status.over || status.renewals > 0).await.ok();
         while !status.borrow().over {

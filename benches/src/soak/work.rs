@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use leaseward::client::Client;
 use leaseward::client::clock::Moment;
-use leaseward::client::keepalive::Keepalive;
+use leaseward::client::keepalive::Keeper;
 use leaseward::{Cluster, Error, LostReason};
 use leaseward_raft::net::transport::Transport;
 use leaseward_state::command::Acquire;
@@ -182,7 +182,7 @@ pub(super) async fn keep_session(context: Context, number: usize) {
     while context.counters.is_running() {
         let sent = Moment::now();
         let Some(session) = context.open(&client, TTL).await else { continue };
-        let keepalive = Keepalive::start(client.clone(), session, TTL, sent);
+        let keepalive = Keeper::start(client.clone(), session, TTL, sent);
         if let Err(error) = client.write(acquire(session, format!("steady/{number}"))).await {
             context.counters.unexpected(format!("acquire steady/{number}: {error}"));
         }
@@ -261,7 +261,7 @@ pub(super) async fn transact(context: Context, mut random: SmallRng) {
     let client = context.client();
     let sent = Moment::now();
     let Some(session) = context.open(&client, TTL).await else { return };
-    let _keepalive = Keepalive::start(client, session, TTL, sent);
+    let _keepalive = Keeper::start(client, session, TTL, sent);
     while context.counters.is_running() {
         let lease = format!("transacted/{}", random.gen_range(0..1_000));
         let (lease, session) = (lease.as_str(), session.0.to_string());

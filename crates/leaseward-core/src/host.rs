@@ -35,7 +35,7 @@ use leaseward_raft::net::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::tls::{Tls, TlsFiles};
 use leaseward_state::{Code, MachineName};
 use leaseward_sync::member::template::{
-    RendererProgram, {self},
+    Filler, {self},
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -80,10 +80,8 @@ pub fn run_helper() -> Option<ExitCode> {
     }
 }
 
-pub(crate) fn renderer() -> Option<RendererProgram> {
-    RUNS_HELPERS
-        .load(Ordering::Relaxed)
-        .then(|| RendererProgram { arguments: vec![RENDERER.into()], ..RendererProgram::this_program() })
+pub(crate) fn renderer() -> Option<Filler> {
+    RUNS_HELPERS.load(Ordering::Relaxed).then(|| Filler { arguments: vec![RENDERER.into()], ..Filler::this_program() })
 }
 
 /// Returns the default settings of an agent whose helpers are this executable.
@@ -95,7 +93,7 @@ pub fn agent_config(machine: &str, data: impl Into<PathBuf>) -> Result<AgentConf
     let renderer = renderer().ok_or_else(|| refused(Code::BadValue, reason))?;
     let exe = std::env::current_exe().unwrap_or_else(|_| renderer.exe.clone());
     let config = AgentConfig::new(MachineName::new(machine)?, data, exe);
-    Ok(AgentConfig { shim_arguments: vec![SHIM.into()], renderer: Some(renderer), ..config })
+    Ok(AgentConfig { shim_arguments: vec![SHIM.into()], filler: Some(renderer), ..config })
 }
 
 fn refused(code: Code, reason: &str) -> Error {
@@ -190,9 +188,9 @@ async fn start(mut config: AgentConfig, client: Client, maintenance: Maintenance
         let reason = format!("{} does not exist: install it, or use `host::agent_config`", config.shim_exe.display());
         return Err(refused(Code::BadValue, &reason));
     }
-    if config.renderer.is_none() && config.shim_arguments == ["shim"] {
+    if config.filler.is_none() && config.shim_arguments == ["shim"] {
         // The `leaseward` binary. In this process, a template could exhaust the host's memory.
-        config.renderer = Some(RendererProgram { exe: config.shim_exe.clone(), ..RendererProgram::this_program() });
+        config.filler = Some(Filler { exe: config.shim_exe.clone(), ..Filler::this_program() });
     }
 
     let runtime = AgentRuntime::start()?;

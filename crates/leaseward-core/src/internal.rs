@@ -16,7 +16,7 @@ pub use crate::background::Background;
 use crate::client::Client;
 use crate::client::clock::Moment;
 pub use crate::client::cluster_id::{pin_conflict, read_id};
-use crate::client::keepalive::{Keepalive, KeepaliveOptions};
+use crate::client::keepalive::{Keeper, KeeperOptions};
 pub use crate::client::lockout::{Admission, lockout_repair, try_certificate};
 use crate::cluster::{self, Cluster};
 pub use crate::config::leader::adopt::member_private_mode;
@@ -111,8 +111,8 @@ pub fn default_stop_budget(ttl: Duration) -> Duration {
     crate::client::acquire::default_stop_budget(ttl)
 }
 
-/// Like [`Keepalive::start`], and renews as the manager of a machine with a control script does.
+/// Like [`Keeper::start`], and renews as the manager of a machine with a control script does.
 #[must_use]
-pub fn control_script_keepalive(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keepalive {
-    Keepalive::start_with(KeepaliveOptions::control_script(), client, session, ttl, sent)
+pub fn control_script_keepalive(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keeper {
+    Keeper::start_with(KeeperOptions::control_script(), client, session, ttl, sent)
 }

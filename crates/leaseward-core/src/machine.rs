@@ -19,7 +19,7 @@ use tracing::{debug, warn};
 
 pub use self::settings::AgentConfig;
 use crate::client::Client;
-use crate::client::keepalive::{Keepalive, SessionStatus};
+use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::limits::REPORT_RESEND_AFTER;
 
 /// One session of this machine.
@@ -28,7 +28,7 @@ pub(crate) struct AgentContext<'a> {
     /// The client that renews the session. Large requests need another one.
     pub(crate) client: &'a Client,
     pub(crate) supervisor: &'a Supervisor,
-    pub(crate) keepalive: &'a Keepalive,
+    pub(crate) keepalive: &'a Keeper,
     pub(crate) fence: FenceLevel,
     /// Whether this is the agent's first session, which takes over what the previous agent has left.
     pub(crate) is_first: bool,

@@ -10,7 +10,7 @@ pub use leaseward_state::{BadName, Generation, Refusal, Revision, SessionId, Uni
 #[cfg(feature = "config")]
 pub use leaseward_sync::format::secret::{Key, Keys};
 #[cfg(feature = "server")]
-pub use leaseward_sync::member::template::RendererProgram;
+pub use leaseward_sync::member::template::Filler;
 
 // Only low-level calls need these, so the docs link to their own crates.
 #[doc(no_inline)]

@@ -54,7 +54,7 @@ use crate::fs::location::resolved;
 use crate::install::files::LIVE;
 use crate::install::tree::{SetDirs, is_record};
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
-use crate::member::template::{Facts, RendererProgram};
+use crate::member::template::{Facts, Filler};
 use crate::origin::Origin;
 
 pub use self::gate::{DrainFuture, DrainSlot, DrainSlotFuture, Gate, NoGate};
@@ -115,7 +115,7 @@ pub struct MemberConfig {
     pub keys: Keys,
     /// The program that renders templates. With `None` they are rendered in this process, where a template can exhaust
     /// memory or cause an abort.
-    pub renderer: Option<RendererProgram>,
+    pub renderer: Option<Filler>,
     /// Each set is installed at `<config_dir>/<set>`. The directory is created if it is missing.
     pub config_dir: PathBuf,
     /// The directory for tree records and partly fetched versions.

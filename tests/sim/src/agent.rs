@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leaseward::client::Client;
 use leaseward::client::clock::Moment;
-use leaseward::client::keepalive::Keepalive;
+use leaseward::client::keepalive::Keeper;
 use leaseward::{MachineName, ServerName, SetName};
 use leaseward_core::internal::{
     Kills, LoopContext, ServerLoop, control_script_keepalive, run_services, send_reports, sweep,
@@ -160,7 +160,7 @@ async fn check_first_view(client: Client, machine: MachineName, host: Arc<Host>,
 
 impl Agent {
     /// Returns the session of this boot, or a new one once the instances of an earlier one are dead.
-    async fn session(&self, adopted: &mut Vec<Adopted>) -> Keepalive {
+    async fn session(&self, adopted: &mut Vec<Adopted>) -> Keeper {
         let (id, boot) = (self.host.id(), self.host.boots());
         let saved = self.checker.saved_session(id, boot);
         if let Some(session) = saved
@@ -215,8 +215,8 @@ impl Agent {
         }
     }
 
-    fn keepalive(&self, session: SessionId, sent: Moment) -> Keepalive {
-        let start = if has_control_script(&self.host) { control_script_keepalive } else { Keepalive::start };
+    fn keepalive(&self, session: SessionId, sent: Moment) -> Keeper {
+        let start = if has_control_script(&self.host) { control_script_keepalive } else { Keeper::start };
         start(self.client.clone(), session, self.config.ttl, sent)
     }
 
@@ -232,7 +232,7 @@ impl Agent {
     }
 
     /// Runs the servers and the workloads until the session is over.
-    async fn serve(&self, keepalive: &Keepalive, adopted: &[Adopted], events: &mut mpsc::Receiver<SupervisorEvent>) {
+    async fn serve(&self, keepalive: &Keeper, adopted: &[Adopted], events: &mut mpsc::Receiver<SupervisorEvent>) {
         let Self { machine, client, supervisor, reports, .. } = self;
         let (kills, readiness) = (Kills::default(), None);
         let context = LoopContext { machine, client, keepalive, supervisor, events, reports, kills, readiness };
@@ -245,7 +245,7 @@ impl Agent {
         }
     }
 
-    fn start_workloads(&self, keepalive: &Keepalive, views: &watch::Receiver<MachineView>) -> JoinSet<()> {
+    fn start_workloads(&self, keepalive: &Keeper, views: &watch::Receiver<MachineView>) -> JoinSet<()> {
         let mut helpers = JoinSet::new();
         let (host, checker) = (Arc::clone(&self.host), self.checker.clone());
         helpers.spawn(check_first_view(self.client.another(), self.machine.clone(), host, checker));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leaseward::client::Client;
 use leaseward::client::clock::Moment;
-use leaseward::client::keepalive::{Keepalive, SessionStatus};
+use leaseward::client::keepalive::{Keeper, SessionStatus};
 use leaseward::{Cluster, Lease, LeaseName, SetName};
 use leaseward_core::internal::named_cluster;
 use leaseward_raft::net::transport::Transport;
@@ -121,7 +121,7 @@ async fn hold(host: &Arc<Host>, config: &Config, checker: &Checker, client: &Cli
         // too.
         async move {
             lost.cancelled().await;
-            let keepalive = Keepalive::start(client, session, ttl, began);
+            let keepalive = Keeper::start(client, session, ttl, began);
             checker.resumed(number, keepalive.session_status());
             watch_session(host, checker, keepalive.session_status(), is_releasing).await;
         }

@@ -8,7 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::model::{ConfigSet, FileChange, FileDiff, MachineList, SetPolicy};
 use leaseward_state::config::Manifest;
 use leaseward_sync::format::secret::{Key, MORE_BYTES};
-use leaseward_sync::member::template::{RendererProgram, Source, check_syntax};
+use leaseward_sync::member::template::{Filler, Source, check_syntax};
 use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
 use leaseward_sync::{has_syntax, is_work_file};
 
@@ -166,7 +166,7 @@ pub(super) async fn file_changes(
             );
         }
     }
-    blocking(move || check_syntax(templates, Some(&RendererProgram::this_program()))).await
+    blocking(move || check_syntax(templates, Some(&Filler::this_program()))).await
 }
 
 fn content(change: &FileChange) -> Option<Vec<u8>> {

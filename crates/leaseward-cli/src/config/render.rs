@@ -11,7 +11,7 @@ use leaseward_state::config::TemplateInputs;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Keys;
-use leaseward_sync::member::template::{Facts, Preview, PreviewFile, RendererProgram};
+use leaseward_sync::member::template::{Facts, Filler, Preview, PreviewFile};
 use leaseward_sync::patterns::Excludes;
 use leaseward_sync::{
     DigestMap, Error, RenderedPreview, Scanned, digest_of, render_preview, render_version, resolve_source,
@@ -129,13 +129,8 @@ pub(super) async fn installed_file(
 }
 
 /// One attempt to render. It returns `None` if the templates need the cluster's inputs.
-type Attempt<T> = fn(
-    &Preview,
-    Option<&Arc<TemplateInputs>>,
-    &DigestMap<Vec<u8>>,
-    &Keys,
-    &RendererProgram,
-) -> Result<Option<T>, Error>;
+type Attempt<T> =
+    fn(&Preview, Option<&Arc<TemplateInputs>>, &DigestMap<Vec<u8>>, &Keys, &Filler) -> Result<Option<T>, Error>;
 
 /// Renders until nothing is missing. Only a render shows what the templates include, and whether they read the cluster.
 async fn render<T: Send + 'static>(
@@ -159,7 +154,7 @@ async fn render<T: Send + 'static>(
         let (fixed, blobs, task_inputs) = (Arc::clone(&fixed), Arc::clone(&blobs), inputs.clone());
         let attempt = blocking(move || {
             let (preview, keys) = &*fixed;
-            Ok(attempt(preview, task_inputs.as_ref(), &blobs, keys, &RendererProgram::this_program()))
+            Ok(attempt(preview, task_inputs.as_ref(), &blobs, keys, &Filler::this_program()))
         });
         match attempt.await? {
             Ok(Some(files)) => return Ok(files),

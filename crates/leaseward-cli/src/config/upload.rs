@@ -16,7 +16,7 @@ use leaseward_state::text::counted;
 use leaseward_sync::format::patch::Part;
 use leaseward_sync::format::{frame, secret};
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
-use leaseward_sync::member::template::{RendererProgram, Source, check_syntax};
+use leaseward_sync::member::template::{Filler, Source, check_syntax};
 use leaseward_sync::patterns::Excludes;
 use leaseward_sync::{DigestSet, ScanRules, Scanned, digest_of};
 use reqwest::Method;
@@ -155,8 +155,7 @@ impl PreparedPublish {
     /// Refuses templates with syntax errors.
     pub(crate) async fn check_templates(&self, key: Option<secret::Key>) -> Result<(), Diagnostic> {
         let scanned = Arc::clone(&self.scanned);
-        blocking(move || check_syntax(Source::all(&scanned, key.as_ref()), Some(&RendererProgram::this_program())))
-            .await
+        blocking(move || check_syntax(Source::all(&scanned, key.as_ref()), Some(&Filler::this_program()))).await
     }
 
     /// Warns if members will give the files other owners than they have here.

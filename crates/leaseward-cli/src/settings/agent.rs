@@ -11,7 +11,7 @@ use leaseward::{AgentConfig, MachineName, SetName};
 use leaseward_raft::net::last_known;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, Keys};
-use leaseward_sync::member::template::RendererProgram;
+use leaseward_sync::member::template::Filler;
 
 use crate::output::diagnostic::Diagnostic;
 use crate::settings::{Role, Settings};
@@ -24,7 +24,7 @@ pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnosti
         .map_err(|error| Diagnostic::new(Code::Invalid, format!("node.name: {error}")))?;
     let shim = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("leaseward"));
     let mut config = AgentConfig::new(name, settings.agent_dir(), shim);
-    config.renderer = Some(RendererProgram::this_program());
+    config.filler = Some(Filler::this_program());
 
     if let Some(dir) = &settings.machine.run_dir {
         config.run_dir.clone_from(dir);

@@ -33,7 +33,7 @@ use crate::agent::own_node::OwnNode;
 use crate::agent::resume::{SavedSession, SessionFile};
 use crate::agent::ttl::TtlChange;
 use crate::client::Client;
-use crate::client::keepalive::{Keepalive, KeepaliveOptions};
+use crate::client::keepalive::{Keeper, KeeperOptions};
 use crate::error::Result;
 use crate::limits::REPORTS_WAITING_MAX;
 use crate::machine::handle::{AgentHandle, Requests};
@@ -369,7 +369,7 @@ impl Agent {
             && let Some(incarnation) = saved.incarnation()
             && saved.ttl_ms > 0
             && let resuming =
-                resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), KeepaliveOptions::default())
+                resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), KeeperOptions::default())
             && let Some(keepalive) = self.own_node.log_outage(self.config.ttl, resuming).await
         {
             info!(
@@ -393,7 +393,7 @@ impl Agent {
         let identification = identity::identification(&open.machine, &open.incarnation, &self.host);
         let refused = |is_refused| self.config.readiness.set_refused(is_refused);
         let (session, sent) = session::open(&self.client, open.clone(), Some(&identification), refused).await;
-        let keepalive = Keepalive::start(self.client.clone(), session, self.config.ttl, sent);
+        let keepalive = Keeper::start(self.client.clone(), session, self.config.ttl, sent);
         let saved = SavedSession { session: session.0, ttl_ms: open.ttl_ms, ..self.record(&open.incarnation) };
         if let Err(error) = self.file.save(saved).await {
             warn!(%error, "failed to persist the session; restarting the agent will end it");
@@ -453,7 +453,7 @@ impl Agent {
 
 /// A session of this machine.
 struct Session {
-    keepalive: Keepalive,
+    keepalive: Keeper,
     /// The command that updates the machine's profile.
     open: OpenMachine,
     /// The record from which the session was resumed.

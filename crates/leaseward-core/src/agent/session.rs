@@ -89,7 +89,7 @@ mod tests {
 
     use super::*;
     use crate::client::clock::Validity;
-    use crate::client::keepalive::Keepalive;
+    use crate::client::keepalive::Keeper;
 
     const TTL: Duration = Duration::from_secs(10);
 
@@ -142,7 +142,7 @@ mod tests {
             ttl_ms: TTL.as_millis() as u64,
         };
         let (session, sent) = open(&client, request, None, drop).await;
-        let validity = Keepalive::start(client, session, TTL, sent).session_status().borrow().validity;
+        let validity = Keeper::start(client, session, TTL, sent).session_status().borrow().validity;
         let requests = node.opened.lock().unwrap().clone();
         serving.abort();
         let [(first, first_received), (second, second_received)] = requests.as_slice() else { panic!("{requests:?}") };

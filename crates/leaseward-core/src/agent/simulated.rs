@@ -13,7 +13,7 @@ use crate::agent::queries;
 use crate::client::Client;
 use crate::client::balance::Balancer;
 use crate::client::clock::Moment;
-use crate::client::keepalive::{Keepalive, KeepaliveOptions};
+use crate::client::keepalive::{Keeper, KeeperOptions};
 use crate::fetch::VoterSource;
 use crate::server::agent::views::follow_views;
 use crate::timer::agent::until_needed;
@@ -30,7 +30,7 @@ pub struct Polls {
 impl Polls {
     /// Starts the polls on the client of `keepalive`. Only a machine behind a load balancer polls for its drain status.
     #[must_use]
-    pub fn start(client: &Client, machine: &MachineName, keepalive: &Keepalive, has_load_balancer: bool) -> Self {
+    pub fn start(client: &Client, machine: &MachineName, keepalive: &Keeper, has_load_balancer: bool) -> Self {
         let mut tasks = TaskSet::new();
         let (publish, views) = watch::channel(MachineView::default());
         tasks.spawn(Balancer::new(client, machine.clone(), None).run());
@@ -77,14 +77,8 @@ pub fn content(client: &Client) -> Box<dyn Source> {
     Box::new(VoterSource::new(client).spread())
 }
 
-/// As [`Keepalive::start`], without the frequent checks of the wall clock, which send nothing to the voters.
+/// As [`Keeper::start`], without the frequent checks of the wall clock, which send nothing to the voters.
 #[must_use]
-pub fn keepalive(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keepalive {
-    Keepalive::start_with(
-        KeepaliveOptions { clock_check: ttl, ..KeepaliveOptions::default() },
-        client,
-        session,
-        ttl,
-        sent,
-    )
+pub fn keepalive(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keeper {
+    Keeper::start_with(KeeperOptions { clock_check: ttl, ..KeeperOptions::default() }, client, session, ttl, sent)
 }

@@ -15,7 +15,7 @@ use tracing::{debug, info, warn};
 
 use super::resume::{SavedSession, SessionFile};
 use crate::client::Client;
-use crate::client::keepalive::Keepalive;
+use crate::client::keepalive::Keeper;
 use crate::client::negotiate::is_temporary;
 use crate::limits::CLOCK_RATE_ERROR;
 
@@ -27,7 +27,7 @@ pub(crate) struct TtlChange<'a> {
     pub(crate) client: &'a Client,
     pub(crate) machine: &'a MachineName,
     /// Started with [`SavedSession::safe_ttl`], after the previous agent had exited.
-    pub(crate) keepalive: &'a Keepalive,
+    pub(crate) keepalive: &'a Keeper,
     pub(crate) file: &'a SessionFile,
     pub(crate) target: Duration,
 }

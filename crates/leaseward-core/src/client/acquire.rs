@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use self::claim::Claim;
 use crate::client::Client;
 use crate::client::clock::{Moment, Validity};
-use crate::client::keepalive::{Keepalive, SessionStatus};
+use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::client::lease::{Lease, Timing};
 use crate::error::{Error, Result};
 use crate::limits::{
@@ -231,7 +231,7 @@ impl LeaseRequest {
         let usable = match granted {
             Some(token) if opened.validity.confirmed_at(&now) > timing.stop_budget => Some((token, opened)),
             _ => {
-                let keepalive = Keepalive::start(self.client.clone(), session, timing.ttl, sent);
+                let keepalive = Keeper::start(self.client.clone(), session, timing.ttl, sent);
                 // Boxed, so that an immediate grant does not need this memory.
                 Box::pin(self.until_usable(keepalive, granted, timing, deadline)).await?
             }
@@ -245,7 +245,7 @@ impl LeaseRequest {
     /// Waits until the lease is granted and valid beyond its stop budget. Returns `None` if the session ends first.
     async fn until_usable(
         &self,
-        keepalive: Keepalive,
+        keepalive: Keeper,
         mut granted: Option<FencingToken>,
         timing: Timing,
         deadline: Option<Instant>,
@@ -266,7 +266,7 @@ impl LeaseRequest {
     }
 
     /// Waits until a renewal lists the lease. Returns `None` if the session ends first.
-    async fn confirmed_grant(&self, keepalive: &Keepalive) -> Result<Option<FencingToken>> {
+    async fn confirmed_grant(&self, keepalive: &Keeper) -> Result<Option<FencingToken>> {
         tokio::select! {
             biased;
             now = status(keepalive, |now| now.held.contains_key(&self.lease)) => {
@@ -313,7 +313,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 }
 
 /// Waits for a status that meets `condition`. Returns `None` if the session ends first.
-async fn status(keepalive: &Keepalive, condition: impl Fn(&SessionStatus) -> bool) -> Option<SessionStatus> {
+async fn status(keepalive: &Keeper, condition: impl Fn(&SessionStatus) -> bool) -> Option<SessionStatus> {
     let now = keepalive.session_status().wait_for(|now| now.over || condition(now)).await.ok()?.clone();
     (!now.over).then_some(now)
 }

@@ -28,6 +28,7 @@ impl Client {
     ///
     /// # Errors
     /// If the node is unreachable or rejects the request.
+    #[doc(hidden)]
     pub async fn view(&self, machine: &MachineName, known: Revision) -> Result<MachineView, Error> {
         self.poll_orders(MachinePoll(machine.clone(), known)).await.map(Extended::read)
     }

@@ -97,20 +97,20 @@ pub(crate) async fn renewed_since(status: &mut watch::Receiver<SessionStatus>, t
 
 /// The settings in which keepalives differ.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct KeepaliveOptions {
+pub(crate) struct KeeperOptions {
     /// The interval between checks for a step of the wall clock.
     pub(crate) clock_check: Duration,
     pub(crate) late_renewal: LateRenewal,
 }
 
-impl KeepaliveOptions {
+impl KeeperOptions {
     /// For the session of a machine with a control script.
     pub(crate) fn control_script() -> Self {
         Self { late_renewal: LateRenewal::Ping, ..Self::default() }
     }
 }
 
-impl Default for KeepaliveOptions {
+impl Default for KeeperOptions {
     fn default() -> Self {
         Self { clock_check: CLOCK_STEP_CHECK, late_renewal: LateRenewal::Wait }
     }
@@ -118,7 +118,7 @@ impl Default for KeepaliveOptions {
 
 /// Renews a session in the background. Dropping it stops the renewals and lets the session expire.
 #[derive(Debug)]
-pub struct Keepalive {
+pub struct Keeper {
     session: SessionId,
     ttl: watch::Sender<Duration>,
     status: watch::Receiver<SessionStatus>,
@@ -126,13 +126,13 @@ pub struct Keepalive {
     task: JoinHandle<()>,
 }
 
-impl Drop for Keepalive {
+impl Drop for Keeper {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Keepalive {
+impl Keeper {
     /// Starts renewing `session`, which was opened with `ttl`. `sent` must have been read *before* sending the request
     /// that opened or last renewed the session.
     ///
@@ -140,12 +140,12 @@ impl Keepalive {
     /// If called outside a Tokio runtime.
     #[must_use]
     pub fn start(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
-        Self::start_with(KeepaliveOptions::default(), client, session, ttl, sent)
+        Self::start_with(KeeperOptions::default(), client, session, ttl, sent)
     }
 
-    /// As [`Keepalive::start`], with other options.
+    /// As [`Keeper::start`], with other options.
     pub(crate) fn start_with(
-        options: KeepaliveOptions,
+        options: KeeperOptions,
         client: Client,
         session: SessionId,
         ttl: Duration,

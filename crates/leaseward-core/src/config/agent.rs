@@ -62,7 +62,7 @@ pub(crate) fn start(
     let mut member = locations(config);
     member.facts = Facts { machine: config.machine.to_string(), labels: config.labels.clone() };
     member.keys = config.keys.clone();
-    member.renderer = config.renderer.clone();
+    member.renderer = config.filler.clone();
     let gate = Arc::new(DrainSlots::new(client.another(), config.machine.clone(), Arc::clone(&config.readiness)));
     let source = Arc::new(VoterSource::new(client).spread().with_local_voter(own_blobs));
     let inputs = ClusterInputs::new(client.sharing(), Some(config.machine.clone()));

@@ -12,7 +12,7 @@ use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::spec::{DrainRule, DriftRule, SetSpec};
 use leaseward_state::{Code, SetName};
 use leaseward_sync::format::secret::{Key, Keys};
-use leaseward_sync::member::template::RendererProgram;
+use leaseward_sync::member::template::Filler;
 use leaseward_sync::member::{Member, MemberConfig, NoGate, Report, Wanted, WantedSet, WantedVersion};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -50,7 +50,7 @@ impl SyncRequest {
         set: &str,
         target: PathBuf,
         state_dir: PathBuf,
-        renderer: Option<RendererProgram>,
+        renderer: Option<Filler>,
     ) -> Result<Self> {
         let set = SetName::new(set)?;
         let state_dir = absolute(state_dir)?;

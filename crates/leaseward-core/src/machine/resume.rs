@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::{Keepalive, KeepaliveOptions};
+use crate::client::keepalive::{Keeper, KeeperOptions};
 use crate::limits::resume_timeout;
 
 /// The pause after an attempt without an answer.
@@ -19,8 +19,8 @@ pub(crate) async fn resume(
     client: &Client,
     session: SessionId,
     ttl: Duration,
-    options: KeepaliveOptions,
-) -> Option<Keepalive> {
+    options: KeeperOptions,
+) -> Option<Keeper> {
     loop {
         let sent = Moment::now();
         if let Ok(Some(responses)) = client
@@ -28,7 +28,7 @@ pub(crate) async fn resume(
             .await
         {
             let is_alive = matches!(responses.first(), Some(Renewed::Alive { .. }));
-            return is_alive.then(|| Keepalive::start_with(options, client.clone(), session, ttl, sent));
+            return is_alive.then(|| Keeper::start_with(options, client.clone(), session, ttl, sent));
         }
         sleep(RETRY_AFTER).await;
     }

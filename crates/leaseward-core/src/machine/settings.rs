@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leaseward_state::{MachineName, SetName};
 use leaseward_sync::format::secret::Keys;
-use leaseward_sync::member::template::RendererProgram;
+use leaseward_sync::member::template::Filler;
 
 use crate::content::Arrivals;
 use crate::limits::TTL;
@@ -59,7 +59,7 @@ pub struct AgentConfig {
     pub keys: Keys,
     /// The program that renders templates. With `None`, they are rendered in the agent's process, where a template
     /// can exhaust memory or cause an abort.
-    pub renderer: Option<RendererProgram>,
+    pub filler: Option<Filler>,
     /// The readiness state reported to load balancers.
     pub readiness: Arc<Readiness>,
     /// How long a stopping agent keeps renewing its servers while config sync and timers finish. The caller should wait
@@ -95,7 +95,7 @@ impl AgentConfig {
             interfaces: BTreeMap::new(),
             address: String::new(),
             keys: Keys::default(),
-            renderer: None,
+            filler: None,
             readiness,
             renewed_while_stopping: RENEWED_WHILE_STOPPING,
             blobs: None,

@@ -39,7 +39,7 @@ use self::grants::{renew_last, sweep};
 use self::kills::Kills;
 use self::server_loop::{LoopContext, ServerLoop};
 use crate::client::Client;
-use crate::client::keepalive::Keepalive;
+use crate::client::keepalive::Keeper;
 use crate::config::agent::wanted_sets;
 use crate::machine::AgentConfig;
 use crate::machine::handle::Requests;
@@ -71,7 +71,7 @@ pub(crate) struct SessionLoop<'a> {
     pub(crate) synced: &'a mut mpsc::Receiver<Report>,
     /// The latest report of each config set. It outlives the session.
     pub(crate) set_reports: &'a mut BTreeMap<SetName, Report>,
-    pub(crate) keepalive: &'a Keepalive,
+    pub(crate) keepalive: &'a Keeper,
     /// Cancelled once the cluster has this agent's profile.
     pub(crate) profile_sent: CancellationToken,
 }

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::sessions::Sessions;
 use crate::client::Client;
-use crate::client::keepalive::KeepaliveOptions;
+use crate::client::keepalive::KeeperOptions;
 use crate::machine::resume::resume;
 use crate::machine::{AgentConfig, AgentContext};
 use crate::timer::attempt::{Assignment, AttemptEnd};
@@ -87,7 +87,7 @@ struct Commands {
 impl Commands {
     /// Resumes the session of an earlier agent, and reports its attempts as they end.
     async fn finish(self, client: Client, session: SessionId, ttl: Duration, stop: CancellationToken) {
-        match stop.run_until_cancelled(resume(&client, session, ttl, KeepaliveOptions::default())).await {
+        match stop.run_until_cancelled(resume(&client, session, ttl, KeeperOptions::default())).await {
             Some(Some(keepalive)) => worker::serve(&client, &self, keepalive, true, &stop).await,
             Some(None) => self.closed(session),
             None => {}

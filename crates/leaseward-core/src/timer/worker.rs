@@ -24,7 +24,7 @@ use super::attempt::{Assignment, AttemptEnd, STOP_TIMEOUT, tail};
 use super::stops::StopRequests;
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::Keepalive;
+use crate::client::keepalive::Keeper;
 use crate::client::negotiate::polled;
 use crate::error::Error;
 
@@ -81,7 +81,7 @@ pub(crate) async fn run(client: &Client, executor: &impl Executor, ttl: Duration
 pub(crate) async fn serve(
     client: &Client,
     executor: &impl Executor,
-    keepalive: Keepalive,
+    keepalive: Keeper,
     is_resumed: bool,
     stop: &CancellationToken,
 ) {
@@ -94,10 +94,10 @@ pub(crate) async fn serve(
     }
 }
 
-async fn open(client: &Client, command: Command, ttl: Duration) -> Keepalive {
+async fn open(client: &Client, command: Command, ttl: Duration) -> Keeper {
     loop {
         if let (sent, Some(Reply::Session(session))) = deliver(client, command.clone()).await {
-            return Keepalive::start(client.clone(), session, ttl, sent);
+            return Keeper::start(client.clone(), session, ttl, sent);
         }
         sleep(RETRY_AFTER.1).await;
     }
@@ -124,7 +124,7 @@ pub(super) async fn deliver(client: &Client, command: Command) -> (Moment, Optio
 /// One session of a worker.
 struct Worker<'a> {
     client: &'a Client,
-    keepalive: Keepalive,
+    keepalive: Keeper,
     is_resumed: bool,
     stopping: CancellationToken,
     stops: StopRequests,

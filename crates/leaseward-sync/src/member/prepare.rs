@@ -29,7 +29,7 @@ use crate::install::tree::{ChunkBytes, Live};
 use crate::limits::LATE_FETCH_TIMEOUT;
 use crate::member::hooks::Run;
 use crate::member::render;
-use crate::member::template::{Facts, RenderSession, RendererProgram};
+use crate::member::template::{Facts, Filler, RenderSession};
 
 /// A version that has been fetched and rendered for this member.
 #[derive(Debug, Clone)]
@@ -78,7 +78,7 @@ pub(crate) struct Member {
     pub(crate) facts: Arc<Facts>,
     pub(crate) inputs: Arc<Inputs>,
     pub(crate) keys: Arc<Keys>,
-    pub(crate) renderer: Option<RendererProgram>,
+    pub(crate) renderer: Option<Filler>,
     pub(crate) servers: Arc<dyn Servers>,
     pub(crate) running: Running,
     pub(crate) state_dir: PathBuf,

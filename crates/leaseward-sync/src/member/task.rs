@@ -53,7 +53,7 @@ use crate::limits::{
 };
 use crate::member::backoff::RetryPace;
 use crate::member::render;
-use crate::member::template::{Facts, RendererProgram};
+use crate::member::template::{Facts, Filler};
 use maintenance::is_directory;
 use rejection::RejectionState;
 pub(super) use reload_marker::ReloadMarker;
@@ -75,7 +75,7 @@ pub(crate) struct SetTask {
     /// The facts in the agent's settings.
     pub(crate) declared: Arc<Facts>,
     pub(crate) keys: Arc<Keys>,
-    pub(crate) renderer: Option<RendererProgram>,
+    pub(crate) renderer: Option<Filler>,
     pub(crate) parallel: usize,
     pub(crate) reserve: u64,
     /// The memory budget that the caches of all sets share.

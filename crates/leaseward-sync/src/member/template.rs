@@ -4,7 +4,7 @@
 //! - An undefined variable is an error, never an empty string.
 //! - Errors never quote a secret.
 //!
-//! The engine limits only the number of steps. A separate process ([`RendererProgram`]) limits memory, stack and CPU time.
+//! The engine limits only the number of steps. A separate process ([`Filler`]) limits memory, stack and CPU time.
 
 mod context;
 mod engine;
@@ -24,8 +24,8 @@ use leaseward_state::config::InputReads;
 use minijinja::{Environment, ErrorKind};
 
 pub use preview::{Preview, PreviewFile};
+pub use renderer::{Filler, WORD, main};
 pub(crate) use renderer::{RenderSession, RendererHandle};
-pub use renderer::{RendererProgram, WORD, main};
 pub use syntax::{Source, check_syntax, is_template};
 
 use self::context::{Recorder, Scope};

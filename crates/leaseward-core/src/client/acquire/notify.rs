@@ -10,13 +10,13 @@ use leaseward_state::Code;
 use tokio::time::sleep;
 
 use crate::client::Client;
-use crate::client::keepalive::Keepalive;
+use crate::client::keepalive::Keeper;
 use crate::client::negotiate::accepted;
 use crate::error::{Error, Result};
 use crate::limits::VIEW_WITHIN;
 
 /// Returns only if the cluster no longer accepts the client's access token.
-pub(super) async fn renew_when_granted(client: &Client, keepalive: &Keepalive) -> Error {
+pub(super) async fn renew_when_granted(client: &Client, keepalive: &Keeper) -> Error {
     let poll_interval = (keepalive.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
     let mut backoff = Backoff::new(Duration::from_millis(2), poll_interval);
     loop {
@@ -40,7 +40,7 @@ pub(super) async fn renew_when_granted(client: &Client, keepalive: &Keepalive) -
 }
 
 /// Returns whether the wait is over, or `None` if the node cannot tell. Only the renewals switch nodes.
-async fn long_poll(client: &Client, keepalive: &Keepalive) -> Result<Option<bool>> {
+async fn long_poll(client: &Client, keepalive: &Keeper) -> Result<Option<bool>> {
     let connection = client.connection().await?;
     let Ok(_slot) = client.shared.grant_polls.try_acquire() else { return Ok(None) };
     Ok(match accepted(connection.call(&RpcRequest::AwaitGrant(keepalive.session()), VIEW_WITHIN).await?)? {

@@ -20,7 +20,7 @@ use super::Lease;
 use super::schedule::Schedule;
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::KeepaliveOptions;
+use crate::client::keepalive::KeeperOptions;
 use crate::client::renewal::LateRenewal;
 use crate::cluster::Cluster;
 use crate::error::LostReason;
@@ -210,7 +210,7 @@ async fn late_renewal_leaves_early_only_if_it_pings_and_the_node_is_dead() {
     let (dead, slow, by_default) = tokio::join!(
         renew(LateRenewal::Ping, true),
         renew(LateRenewal::Ping, false),
-        renew(KeepaliveOptions::default().late_renewal, true)
+        renew(KeeperOptions::default().late_renewal, true)
     );
     assert_matches!(dead, Err(CallError::Silent));
     assert_matches!(slow, Err(CallError::Timeout));

@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::Keepalive;
+use crate::client::keepalive::Keeper;
 use crate::error::{Error, Result};
 use crate::last_warning::LastWarning;
 use crate::limits::{CONFIG_RETRY, PROGRAM_TTL, WRITE_WITHIN};
@@ -126,7 +126,7 @@ async fn keep_reporting(
         match opened {
             Ok(session) => {
                 last_warning = LastWarning::default();
-                let keepalive = Keepalive::start(client.clone(), session, PROGRAM_TTL, sent);
+                let keepalive = Keeper::start(client.clone(), session, PROGRAM_TTL, sent);
                 let ended =
                     closing.run_until_cancelled(report_in_session(&client, &keepalive, &mut pending, &acks)).await;
                 if matches!(ended, None | Some(Ended::Closed)) {
@@ -159,7 +159,7 @@ async fn closed(pending: &mut watch::Receiver<PendingReport>) {
 /// Sends reports for the duration of one session.
 async fn report_in_session(
     client: &Client,
-    keepalive: &Keepalive,
+    keepalive: &Keeper,
     pending: &mut watch::Receiver<PendingReport>,
     acks: &watch::Sender<ReportAck>,
 ) -> Ended {

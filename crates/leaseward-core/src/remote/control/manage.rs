@@ -27,7 +27,7 @@ use crate::agent::resume::{SavedSession, SessionFile};
 use crate::agent::ttl::TtlChange;
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::{Keepalive, KeepaliveOptions, SessionStatus};
+use crate::client::keepalive::{Keeper, KeeperOptions, SessionStatus};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::last_warning::LastWarning;
@@ -200,12 +200,12 @@ impl Manager {
     }
 
     /// Returns the machine's session, with its record if it was resumed.
-    async fn session(&self, boot_id: String) -> (Keepalive, Option<SavedSession>) {
+    async fn session(&self, boot_id: String) -> (Keeper, Option<SavedSession>) {
         // A machine without a boot ID gets a constant one, so that the cluster never concludes that it has rebooted.
         let boot_id =
             if boot_id == "-" { BootId::Unknown { machine: self.config.machine.to_string() } } else { boot_id.into() };
         let ttl_ms = u64::try_from(self.config.ttl.as_millis()).unwrap_or(u64::MAX);
-        let options = KeepaliveOptions::control_script();
+        let options = KeeperOptions::control_script();
         let previous = self.file.load(&boot_id);
         if let Some(saved) = &previous {
             let resume = resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), options);
@@ -252,7 +252,7 @@ impl Manager {
                         "session opened at fence level F0: server deadlines are not enforced; if the machine is lost, \
                          failover waits for each server's `grace` or an operator's confirmation (LW0377)"
                     );
-                    return (Keepalive::start_with(options, self.client.clone(), session, self.config.ttl, sent), None);
+                    return (Keeper::start_with(options, self.client.clone(), session, self.config.ttl, sent), None);
                 }
                 Ok(other) => warn!(?other, "unexpected response while opening a session"),
                 Err(error) if last_warning.update(&error) => warn!(%error, "cannot open a session; retrying"),
@@ -263,7 +263,7 @@ impl Manager {
     }
 
     /// Carries out the orders, until the session ends or SSH has not responded for a TTL.
-    async fn follow(&mut self, keepalive: &Keepalive) {
+    async fn follow(&mut self, keepalive: &Keeper) {
         let mut helpers = TaskSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         helpers.spawn(follow_views(self.client.another(), self.config.machine.clone(), publish));
@@ -308,7 +308,7 @@ impl Manager {
     }
 
     /// Starts or updates a controller for each order, and kills the servers that have none.
-    async fn reconcile(&mut self, view: &MachineView, keepalive: &Keepalive) {
+    async fn reconcile(&mut self, view: &MachineView, keepalive: &Keeper) {
         if view.revision == Revision(0) {
             return;
         }
@@ -353,7 +353,7 @@ impl Manager {
     }
 
     /// Kills the recorded servers that have no order, because they were moved or deleted in the meantime.
-    fn end_surplus(&mut self, view: &MachineView, keepalive: &Keepalive) {
+    fn end_surplus(&mut self, view: &MachineView, keepalive: &Keeper) {
         let ordered: BTreeSet<_> = view.orders.iter().map(|order| &order.server).collect();
         for (server, token) in self.started_servers.tokens() {
             if ordered.contains(&server) || token.revision() > view.revision {

@@ -13,7 +13,7 @@ use tracing::{debug, warn};
 
 use super::reconciler::Grants;
 use super::supervise::Supervise;
-use crate::client::keepalive::{Keepalive, SessionStatus};
+use crate::client::keepalive::{Keeper, SessionStatus};
 
 /// A stopping agent waits at most this long for its last renewal.
 const LAST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(750);
@@ -44,7 +44,7 @@ pub(super) async fn extend_deadlines(supervisor: impl Supervise, mut status: wat
 }
 
 /// Renews the session of a stopping agent, so that its servers have a whole TTL for the next agent to start.
-pub(super) async fn renew_last(supervisor: &impl Supervise, keepalive: &Keepalive) {
+pub(super) async fn renew_last(supervisor: &impl Supervise, keepalive: &Keeper) {
     let mut status = keepalive.session_status();
     status.mark_unchanged();
     keepalive.renew_now();

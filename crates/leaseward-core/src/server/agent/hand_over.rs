@@ -25,7 +25,7 @@ use tracing::info;
 
 use super::grants::{extend_deadlines, retire};
 use crate::client::Client;
-use crate::client::keepalive::Keepalive;
+use crate::client::keepalive::Keeper;
 use crate::error::Error;
 use crate::machine::handle::Requests;
 use crate::machine::update_profile;
@@ -41,12 +41,7 @@ type Instance = (ServerName, FencingToken);
 
 /// Waits for a request to hand over, and then moves this machine's primaries to their replicas, so that no write is
 /// lost.
-pub(super) async fn prepare_hand_over(
-    requests: &Requests,
-    client: Client,
-    machine: &MachineName,
-    keepalive: &Keepalive,
-) {
+pub(super) async fn prepare_hand_over(requests: &Requests, client: Client, machine: &MachineName, keepalive: &Keeper) {
     requests.hand_over_requested().await;
     let hosts_service = keepalive.session_status().borrow().held.keys().any(|lease| lease.service().is_some());
     if hosts_service {
@@ -81,7 +76,7 @@ impl<'a> HandOver<'a> {
     }
 
     /// Hands over all servers. `session` is the machine's session, if any, with the command that opened it.
-    pub(crate) async fn run(mut self, session: Option<(Keepalive, OpenMachine)>) -> Result<(), String> {
+    pub(crate) async fn run(mut self, session: Option<(Keeper, OpenMachine)>) -> Result<(), String> {
         // The stops begin before any request, so that an unreachable cluster cannot delay them.
         let servers = self.supervisor.status().await.map_err(|error| error.to_string())?;
         let live = servers.into_iter().filter(|server| server.phase != Phase::Over);
@@ -227,7 +222,7 @@ fn prerequisites(specs: &BTreeMap<ServerName, ServerSpec>, server: &ServerName) 
 }
 
 /// Returns the instances that the cluster has assigned to this session.
-async fn assigned(keepalive: &Keepalive) -> Vec<Instance> {
+async fn assigned(keepalive: &Keeper) -> Vec<Instance> {
     keepalive.renewed(REQUEST_TIMEOUT).await;
     keepalive
         .session_status()

@@ -26,7 +26,7 @@ use super::supervise::Supervise;
 use super::views::follow_views;
 use super::{RETRY_AFTER, held_mounts};
 use crate::client::Client;
-use crate::client::keepalive::{Keepalive, SessionStatus};
+use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::machine::readiness::Readiness;
 use crate::machine::reporter::Reporter;
 
@@ -40,7 +40,7 @@ pub struct LoopContext<'a, S> {
     /// The client of the session's renewals.
     pub client: &'a Client,
     /// The session.
-    pub keepalive: &'a Keepalive,
+    pub keepalive: &'a Keeper,
     /// The machine's servers.
     pub supervisor: &'a S,
     /// The supervisor's events.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, InputReads, Manifest, ManifestNode, TemplateInputs};
 
-use super::{Facts, RenderSession, RendererProgram};
+use super::{Facts, Filler, RenderSession};
 use crate::error::{Error, Result};
 use crate::format::secret::Keys;
 use crate::member::render::{OverlaidManifest, TEMPLATE, apply_overlays, render, sources};
@@ -69,12 +69,7 @@ impl Preview {
     ///
     /// # Errors
     /// The error with which the member's rendering would fail, or [`Error::BlobMissing`].
-    pub fn render(
-        self,
-        blobs: &DigestMap<Vec<u8>>,
-        keys: &Keys,
-        renderer: &RendererProgram,
-    ) -> Result<Vec<PreviewFile>> {
+    pub fn render(self, blobs: &DigestMap<Vec<u8>>, keys: &Keys, renderer: &Filler) -> Result<Vec<PreviewFile>> {
         let reason = "they read the cluster; use `leaseward config render`";
         render_preview(&self, None, blobs, keys, renderer)?
             .ok_or_else(|| Error::unusable("cannot preview the templates", reason))
@@ -99,7 +94,7 @@ pub fn render_version(
     inputs: Option<&Arc<TemplateInputs>>,
     blobs: &DigestMap<Vec<u8>>,
     keys: &Keys,
-    renderer: &RendererProgram,
+    renderer: &Filler,
 ) -> Result<Option<RenderedPreview>> {
     let (renderer, _lifeline) = renderer.with_lifeline()?;
     let mut read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
@@ -121,7 +116,7 @@ pub fn render_preview(
     inputs: Option<&Arc<TemplateInputs>>,
     blobs: &DigestMap<Vec<u8>>,
     keys: &Keys,
-    renderer: &RendererProgram,
+    renderer: &Filler,
 ) -> Result<Option<Vec<PreviewFile>>> {
     let Some(rendered) = render_version(preview, inputs, blobs, keys, renderer)? else { return Ok(None) };
     let read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });

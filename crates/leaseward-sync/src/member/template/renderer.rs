@@ -38,14 +38,14 @@ const PANICKED: u8 = 101;
 
 /// The template renderer: a program that runs [`main`] from the same build.
 #[derive(Debug, Clone)]
-pub struct RendererProgram {
+pub struct Filler {
     /// The program.
     pub exe: PathBuf,
     /// The arguments that make the program run [`main`].
     pub arguments: Vec<OsString>,
 }
 
-impl RendererProgram {
+impl Filler {
     /// Returns the running program with [`WORD`]. This works even after its file has been replaced.
     #[must_use]
     pub fn this_program() -> Self {
@@ -61,7 +61,7 @@ impl RendererProgram {
 
 /// A renderer that exits when its lifeline pipe closes. The pipe replaces its standard error, so it cannot write there.
 pub(crate) struct RendererHandle {
-    renderer: RendererProgram,
+    renderer: Filler,
     lifeline: PipeReader,
     /// The process, between two templates.
     idle: Cell<Option<RendererProcess>>,
@@ -395,7 +395,7 @@ mod tests {
     fn renderer_exit_that_no_template_caused_is_retryable() {
         let facts = Facts::default();
         for (exe, script) in [("/bin/sh", "kill -KILL $$"), ("/bin/sh", "exit 1"), ("/no/such/program", "")] {
-            let renderer = RendererProgram { exe: exe.into(), arguments: vec!["-c".into(), script.into()] };
+            let renderer = Filler { exe: exe.into(), arguments: vec!["-c".into(), script.into()] };
             let (renderer, _held) = renderer.with_lifeline().unwrap();
             let error = RenderSession::new(&facts, Some(&renderer))
                 .render_template("a.tmpl", b"x", false, |_| Ok(None))

@@ -3,7 +3,7 @@
 use leaseward_state::config::{ManifestEntry, ManifestNode};
 
 use super::vars::{self, VARS};
-use super::{Facts, RenderSession, RendererProgram};
+use super::{Facts, Filler, RenderSession};
 use crate::Scanned;
 use crate::error::{Error, Result};
 use crate::format::secret::{Key, is_sealed};
@@ -63,12 +63,9 @@ impl Source {
 ///
 /// # Errors
 /// [`Error::Unusable`], which names every invalid template; the errors of `sources`; [`Error::Io`].
-pub fn check_syntax(
-    sources: impl IntoIterator<Item = Result<Source>>,
-    renderer: Option<&RendererProgram>,
-) -> Result<()> {
+pub fn check_syntax(sources: impl IntoIterator<Item = Result<Source>>, renderer: Option<&Filler>) -> Result<()> {
     let facts = Facts::default();
-    let renderer = renderer.map(RendererProgram::with_lifeline).transpose()?;
+    let renderer = renderer.map(Filler::with_lifeline).transpose()?;
     let mut session = RenderSession::new(&facts, renderer.as_ref().map(|(renderer, _lifeline)| renderer));
     let mut invalid = Vec::new();
     for source in sources {
