@@ -132,7 +132,7 @@ fn incomplete_backup_is_refused_despite_a_valid_hash() {
 /// Pins the stored format of a backup's header, byte for byte, inside its envelope.
 #[test]
 fn header_keeps_its_stored_format() {
-    let bytes = sample().written(|_| {});
+    let bytes = sample().written(|head| head.feature_level = 0);
     let plain = zstd::stream::read::Decoder::new(&bytes[..bytes.len() - 32]).unwrap();
     let mut head = Vec::new();
     std::io::Read::read_to_end(&mut std::io::Read::take(plain, 67), &mut head).unwrap();
