@@ -42,15 +42,17 @@ struct World {
     inner: Arc<Mutex<Inner>>,
     states: watch::Sender<Arc<State>>,
     leadership: watch::Sender<Option<Term>>,
+    /// When cluster time began.
+    began: Instant,
 }
 
 #[derive(Default)]
 struct Inner {
     state: State,
     outcomes: VecDeque<Outcome>,
-    /// When cluster time began, if it passes.
-    began: Option<Instant>,
-    /// Everything that a failover loop proposed, with the reply if it was committed.
+    /// The entries that only record cluster time.
+    ticks: usize,
+    /// Everything else that a failover loop proposed, with the reply if it was committed.
     proposed: Vec<(Command, Option<Reply>)>,
     orders: Vec<(MachineName, Order)>,
     instance: u128,
@@ -66,7 +68,12 @@ fn server(name: &str) -> ServerName {
 
 impl World {
     fn new() -> Self {
-        Self { inner: Arc::default(), states: watch::Sender::new(Arc::default()), leadership: watch::Sender::new(None) }
+        Self {
+            inner: Arc::default(),
+            states: watch::Sender::new(Arc::default()),
+            leadership: watch::Sender::new(None),
+            began: Instant::now(),
+        }
     }
 
     fn inner(&self) -> std::sync::MutexGuard<'_, Inner> {
@@ -76,7 +83,7 @@ impl World {
     fn apply(&self, command: Command) -> Committed {
         let mut inner = self.inner();
         let revision = inner.state.revision().next();
-        let ms = inner.began.map_or(0, |began| began.elapsed().as_millis() as u64);
+        let ms = self.began.elapsed().as_millis() as u64;
         let entry = Entry {
             revision,
             term: Term(1),
@@ -176,6 +183,12 @@ impl Propose for World {
     async fn propose_internal(&self, request: Request) -> Result<Committed, NotCommitted> {
         sleep(Duration::from_millis(1)).await;
         let command = request.command;
+        if command == Command::tick(Term(1)) {
+            self.inner().ticks += 1;
+            let committed = self.apply(command);
+            self.publish();
+            return Ok(committed);
+        }
         let outcome = self.inner().outcomes.pop_front().unwrap_or(Outcome::Committed);
         if outcome == Outcome::Overtaken {
             let Command::Assign(assign) = &command else { panic!("{command:?}") };
@@ -367,7 +380,6 @@ async fn node_manager_gets_only_committed_orders() {
 #[tokio::test(start_paused = true)]
 async fn idle_leader_records_cluster_time_until_maintenance_ends() {
     let world = World::new();
-    world.inner().began = Some(Instant::now());
     let maintenance = Some(Pause { why: "work".into(), until: Some(UnixMillis(150_000)) });
     world
         .commit(Command::PutPolicy { policy: Box::new(Policy { maintenance, ..Policy::default() }), if_version: None });
@@ -376,6 +388,6 @@ async fn idle_leader_records_cluster_time_until_maintenance_ends() {
     sleep(LONG).await;
     master.abort();
     let inner = world.inner();
-    assert_eq!((inner.proposed.len(), &inner.state.policy().maintenance), (3, &None));
+    assert_eq!((inner.ticks + inner.proposed.len(), &inner.state.policy().maintenance), (3, &None));
     assert!(inner.state.elapsed().0.abs_diff(150_000) < 1_000);
 }
