@@ -91,7 +91,7 @@ impl Checked {
             (payload, bytes) = rest.split_at(u32::from_be_bytes(header[4..8].try_into().unwrap()) as usize);
             match header[1] {
                 SNAPSHOT_RECORD | BACKUP_RECORD => {
-                    records.extend([decode_exactly::<(RecordKey, Record)>(payload, file)])
+                    records.extend([decode_exactly::<(RecordKey, Record)>(payload, file)]);
                 }
                 DATABASE_ENTRY => {
                     decode_exactly::<Entry>(payload, file);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::feature::PREVIOUS_LEVEL;
-use leaseward_state::notify::{Problem, Urgency, recorded_problems};
+use leaseward_state::notify::{Ongoing, Problem, Urgency, recorded_problems};
 use leaseward_state::{Code, State};
 
 use super::kinds;
@@ -75,7 +75,7 @@ fn unfinished(survey: &Survey, state: &State, has_outdated: bool, now_ms: u64) -
         "leaseward node upgrade --finish",
     );
     let id = due.id();
-    let since = recorded_problems(state).find(|record| record.notification.problem_id() == id).map(|it| it.since());
+    let since = recorded_problems(state).find(|record| record.notification.problem_id() == id).map(Ongoing::since);
     Some(Problem { degrades: since.is_some_and(|since| now_ms.saturating_sub(since.0) >= DEGRADES_AFTER_MS), ..due })
 }
 

@@ -189,7 +189,7 @@ fn a_prediction_assumes_that_a_new_disk_is_not_mounted() {
 fn the_guard_leaves_a_boot_mount_alone_only_if_the_disk_is_the_machines_own() {
     for (others, is_own) in [("m1:a m3:c", true), ("m1:a m3:b", false), ("m1: m3:", false)] {
         let mut world = World::with_three_machines();
-        world.apply(crate::units::put_as("db", |spec| with_disk(spec)));
+        world.apply(crate::units::put_as("db", with_disk));
         report(&mut world, others);
         let mut status = MountStatus::default();
         status.is_boot_mount = true;

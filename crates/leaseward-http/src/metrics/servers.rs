@@ -172,7 +172,7 @@ impl Servers {
                     self.restarts.with_label_values(&[server.as_str()]).inc();
                 }
                 ServerStatus::Unhealthy { .. } | ServerStatus::Idle { .. } | ServerStatus::Stopping => {
-                    self.track(server).interrupt(at, 0, false)
+                    self.track(server).interrupt(at, 0, false);
                 }
                 _ => {}
             },

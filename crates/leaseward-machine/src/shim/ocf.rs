@@ -99,7 +99,7 @@ pub(crate) fn action(server: &str, spec: &ServerSpec, name: &str, timeout: Durat
         ]
         .map(|(name, value)| (name.to_owned(), value.to_owned())),
     );
-    Some(Exec::new(vec![program(spec, &resource), name.to_owned()], timeout).env(variables))
+    Some(Exec::new(vec![program(spec, resource), name.to_owned()], timeout).env(variables))
 }
 
 /// Returns whether `start` or `monitor` found the resource running. 190 means running but degraded.

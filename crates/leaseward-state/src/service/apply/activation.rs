@@ -147,7 +147,7 @@ impl Edit {
                 self.fail(&format!("the agent on {} did not accept the grant: {advice}", activation.machine).into());
             }
             Some(activation) if activation.claim.is_none() => {
-                self.fail(&"its host did not become ready in time".into())
+                self.fail(&"its host did not become ready in time".into());
             }
             Some(activation) if activation.ending.is_some() && !activation.fencing => {
                 self.fence(&"the agent did not deactivate it in time".into());
