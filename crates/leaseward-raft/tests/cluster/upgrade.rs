@@ -8,7 +8,7 @@ use leaseward_raft::{Replica, Settings, Start, StartError, StartOptions};
 use leaseward_state::feature::{FEATURE_LEVEL, PREVIOUS_LEVEL};
 use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::server::{HeldMounts, ServerCommand};
-use leaseward_state::{Command, FencingToken, Reply, Request, SessionId};
+use leaseward_state::{Command, Event, FencingToken, Reply, Request, SessionId};
 use tokio::time::{Instant, timeout};
 
 use crate::nodes::{Cluster, WAIT_MAX, eventually, open, open_session};
@@ -173,7 +173,12 @@ async fn older_data_is_raised_before_any_other_write_and_only_with_every_node() 
     assert_eq!(level(leader), FEATURE_LEVEL);
     let written = leader.propose(open(60_000)).await.expect("committed");
     assert_matches!(written.reply, Reply::Session(_));
-    assert_eq!(written.revision, revision.next().next(), "only the raise precedes it");
+
+    // The older release may have recorded its last change of voters just before it stopped.
+    let state = leader.read().await.expect("readable").state;
+    let events = state.events_after(revision).expect("kept").map(|recorded| &recorded.event);
+    let events: Vec<_> = events.skip_while(|event| matches!(event, Event::VotersChanged { .. })).collect();
+    assert_matches!(events[..], [Event::FeatureLevelRaised { level: FEATURE_LEVEL }, Event::SessionOpened { .. }]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
