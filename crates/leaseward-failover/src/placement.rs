@@ -72,6 +72,8 @@ pub enum Unfit {
     },
     /// All of the machine's start slots are in use.
     Busy(u32),
+    /// The machine has yet to report the first result of a check.
+    Pending,
     /// The server reached its failure limit there, or failed there once and can be tried elsewhere.
     FailedThere(u32),
     /// The machine is managed by a control script over ssh, which the server's spec does not allow.
@@ -90,7 +92,12 @@ impl Unfit {
     /// Returns whether the reason is transient, and clears within seconds.
     #[must_use]
     pub fn is_passing(&self) -> bool {
-        matches!(self, Self::Busy(_) | Self::Suspected)
+        self.is_awaited() || *self == Self::Suspected
+    }
+
+    /// Returns whether the machine is about to become fit, so that the planner waits for it.
+    pub(crate) fn is_awaited(&self) -> bool {
+        matches!(self, Self::Busy(_) | Self::Pending)
     }
 }
 
@@ -109,6 +116,7 @@ impl fmt::Display for Unfit {
             Self::Apart(other) => write!(f, "runs {other}, which must not share a machine with this server"),
             Self::Full { free, weight } => write!(f, "not enough capacity: {weight} needed, {free} free"),
             Self::Busy(slots) => write!(f, "all start slots are in use (limit {slots})"),
+            Self::Pending => f.write_str("waiting for the first result of a check"),
             Self::FailedThere(1) => f.write_str("the server failed there"),
             Self::FailedThere(times) => write!(f, "the server failed there {times} times"),
             Self::Manager => {

@@ -67,8 +67,19 @@ pub(crate) struct CauseRecord {
     pub(crate) is_permanent: bool,
 }
 
-/// The cause of a run that its shim has stopped ahead of the deadline.
-pub(crate) const UNRENEWED: &str = "stopped because the agent did not renew the lease in time";
+impl CauseRecord {
+    /// The stored form of [`Self::unrenewed`]. Shims outlive upgrades, so this text cannot change.
+    const UNRENEWED: &str = "stopped because the agent did not renew the lease in time";
+
+    /// Returns the cause of a run that its shim has stopped ahead of the deadline.
+    pub(crate) fn unrenewed() -> Self {
+        Self { why: Self::UNRENEWED.into(), is_permanent: false }
+    }
+
+    pub(crate) fn is_unrenewed(&self) -> bool {
+        self.why.reason() == Self::UNRENEWED
+    }
+}
 
 /// The highest token seen for a server. Written before a shim starts, and before a token is reported as retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

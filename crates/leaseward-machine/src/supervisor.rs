@@ -538,8 +538,7 @@ impl Supervisor {
     #[must_use]
     pub fn ran_out_of_lease(&self, server: &ServerName, exit: Exit) -> bool {
         let cause = Files::new(&self.config.run_dir, server.as_str()).cause();
-        exit == Exit::Unseen
-            || files::read(&cause).is_ok_and(|record: CauseRecord| record.why.reason() == files::UNRENEWED)
+        exit == Exit::Unseen || files::read(&cause).is_ok_and(|record: CauseRecord| record.is_unrenewed())
     }
 
     /// Returns every known server, sorted by name, including those that have exited.

@@ -32,7 +32,7 @@ pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
             problems.push(Problem { since: Some(machine.since), ..kinds::MACHINE_LOST.of("machine", name, text) });
         }
         if let Some(cordon) = machine.cordoned.as_ref().filter(|cordon| cordon.quarantine) {
-            let text = format!("machine {name} is quarantined: {}", cordon.why.trim_start_matches("quarantine: "));
+            let text = format!("machine {name} is quarantined: {}", cordon.why);
             problems.push(kinds::MACHINE_QUARANTINED.of("machine", name, text));
         }
         if let Some(fault) = state.disk_fault(name) {

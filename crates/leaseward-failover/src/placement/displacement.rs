@@ -281,7 +281,7 @@ fn check_destination(
     }
     match admit(state, load, members, to) {
         Ok(()) => Some(false),
-        Err(Unfit::Busy(1..)) => Some(true),
+        Err(Unfit::Busy(_)) => Some(true),
         Err(_) => None,
     }
 }

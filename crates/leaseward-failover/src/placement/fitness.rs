@@ -15,9 +15,6 @@ use leaseward_state::{MachineName, ServerName, State};
 
 use super::{Load, Member, Unfit, able, awaits_set, candidates, failures_on};
 
-/// Stands for an awaited first result. It comes soon, so the planner waits for it as for a start slot.
-pub(super) const PENDING: Unfit = Unfit::Busy(0);
-
 /// Why nothing starts on a machine that has come back during its fence hook.
 pub(crate) const FENCE_RUN: &str = "waiting for the end of the fence hook that ran against it";
 
@@ -174,9 +171,9 @@ impl Request<'_> {
 
         // No lasting obstacle remains. Callers may wait out or override the following ones.
         self.check_each(|(member, _)| match state.standby(member, name) {
-            Some(result @ Standby::Pending) => Err(Rejection { why: PENDING, detail: Some(result.to_string()) }),
+            Some(result @ Standby::Pending) => Err(Rejection { why: Unfit::Pending, detail: Some(result.to_string()) }),
             _ => match unit_obstacle(state, member, name).filter(UnitObstacle::is_pending) {
-                Some(reason) => Err(Rejection { why: PENDING, detail: Some(reason.to_string()) }),
+                Some(reason) => Err(Rejection { why: Unfit::Pending, detail: Some(reason.to_string()) }),
                 None => Ok(()),
             },
         })?;

@@ -240,8 +240,7 @@ fn prefer_untried(state: &State, (name, server): Member<'_>, choice: &mut Choice
         choice.fit.sort_by_key(|machine| latest_failure(server, machine));
     }
 
-    let is_untried =
-        |(machine, reason): (&MachineName, &Unfit)| matches!(reason, Unfit::Busy(_)) && times(machine) == 0;
+    let is_untried = |(machine, reason): (&MachineName, &Unfit)| reason.is_awaited() && times(machine) == 0;
     let is_down = matches!(server.placement, Placement::Unplaced { .. });
     if is_down && choice.fit.first().is_some_and(|best| times(best) > 0) && choice.unfit.iter().any(is_untried) {
         // It waits for a busy machine rather than use up its budget where it fails.

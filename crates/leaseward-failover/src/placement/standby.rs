@@ -9,14 +9,14 @@ use leaseward_state::standby::{CheckKind, Standby};
 use leaseward_state::unit::{UnitObstacle, unit_obstacle};
 use leaseward_state::{MachineName, State};
 
-use super::fitness::{PENDING, Rejection, Request};
+use super::fitness::{Rejection, Request};
 use super::{
     Choice, Load, Member, Unfit, members, missing_device, missing_sets, preference, preferred, will_receive_set,
 };
 
 /// Returns why a server should not start yet, if a first result decides where it starts.
 pub(crate) fn awaited<'a>(state: &'a State, (name, server): Member<'a>, choice: &'a Choice) -> Option<String> {
-    let is_pending = |machine: &&MachineName| choice.unfit.get(*machine) == Some(&PENDING);
+    let is_pending = |machine: &&MachineName| choice.unfit.get(*machine) == Some(&Unfit::Pending);
     let machine = match &server.placement {
         Placement::Unplaced { next: Some(next) } => Some(&next.machine).filter(is_pending),
         _ if server.last_token.is_some() => None,
@@ -48,7 +48,7 @@ pub(crate) fn check_failover(
 ) -> Result<(), Rejection> {
     // A busy mount pins nothing once its machine is lost. The caller decides what `auto_migrate = false` means.
     let request = Request { state, load, subject, members, by_operator: true };
-    let only_delays = |why: &Unfit| matches!(why, Unfit::Busy(_) | Unfit::FailedThere(_) | Unfit::Pinned(_));
+    let only_delays = |why: &Unfit| why.is_awaited() || matches!(why, Unfit::FailedThere(_) | Unfit::Pinned(_));
     if let Err(rejection) = request.check(machine, |cordon| cordon.quarantine, Severity::Impaired)
         && !only_delays(&rejection.why)
     {

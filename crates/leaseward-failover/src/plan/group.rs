@@ -48,7 +48,7 @@ pub(super) fn evaluate<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> 
     let (fit, unfit) = (&ranking.choice.fit, &ranking.choice.unfit);
     let wait =
         || Verdict::Wait(format!("no machine can take its whole group now: {}", describe_unfit(ranking.reasons())));
-    let is_busy = |machine: &MachineName| matches!(unfit.get(machine), Some(Unfit::Busy(_)));
+    let is_busy = |machine: &MachineName| unfit.get(machine).is_some_and(Unfit::is_awaited);
 
     // Reunite the group where some members already run, even if that means waiting for a start slot, because those
     // members then need no restart.

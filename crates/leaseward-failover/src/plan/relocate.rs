@@ -13,7 +13,7 @@ use leaseward_state::{Command, MachineName, ServerName, State, Term, UnixMillis}
 use super::companions::could_leave;
 use super::{LeaderObservations, Plan, was_lost_with_most};
 use crate::limits::QUARANTINED_PERCENT_MAX;
-use crate::placement::{Load, Member, Unfit, choose, failures_on, has_healthy_links, members, preference, preferred};
+use crate::placement::{Load, Member, choose, failures_on, has_healthy_links, members, preference, preferred};
 
 /// Records since when servers could fail back, or leave a faulty link or a failing preference check.
 pub(super) fn observe(observed: &mut LeaderObservations, state: &State, now: Duration) {
@@ -145,7 +145,7 @@ pub(super) fn quarantine(state: &State, observed: &LeaderObservations, plan: &mu
 
         quarantined += 1;
         let cordon = Cordon {
-            why: format!("quarantine: lost {times} times within {} min", policy.quarantine_window_ms / 60_000),
+            why: format!("lost {times} times within {} min", policy.quarantine_window_ms / 60_000),
             drains: false,
             quarantine: true,
             until: Some(UnixMillis(observed.wall.0 + policy.quarantine_ms)),
@@ -163,6 +163,6 @@ pub(super) fn outage(state: &State, server: &Server) -> Option<Severity> {
 /// Returns whether a machine with healthy links could take a server, once it has capacity and a start slot.
 fn has_better_link(state: &State, name: &ServerName, server: &Server) -> bool {
     let (choice, members) = (choose(state, &Load::default(), name, server), members(state, name, server));
-    let busy = choice.unfit.iter().filter(|(_, reason)| matches!(reason, Unfit::Busy(_))).map(|(machine, _)| machine);
+    let busy = choice.unfit.iter().filter(|(_, reason)| reason.is_awaited()).map(|(machine, _)| machine);
     choice.fit.iter().chain(busy).any(|machine| has_healthy_links(state, &members, machine))
 }

@@ -453,7 +453,7 @@ impl<'a> Round<'a> {
         }
 
         // A start slot also becomes free when a start times out, which changes nothing in the state.
-        if ranking.choice.unfit.values().any(|reason| matches!(reason, Unfit::Busy(_))) {
+        if ranking.choice.unfit.values().any(Unfit::is_awaited) {
             self.plan.schedule_start_timeout(&self.load);
         }
         standby::awaited(self.state, (name, server), &ranking.choice).map_or(Ok(()), Err)?;

@@ -149,7 +149,7 @@ fn repeatedly_lost_machine_is_quarantined() {
         world.restart_agent("m1");
         world.clock(1_000);
     }
-    check(&mut world, &expect!["quarantine m1: quarantine: lost 3 times within 60 min\n"]);
+    check(&mut world, &expect!["quarantine m1: lost 3 times within 60 min\n"]);
     world.apply_plan();
     world.server("a", |_| ());
     check(&mut world, &expect!["assign a to m2 (Started)\nagain in 7200000 ms\n"]);

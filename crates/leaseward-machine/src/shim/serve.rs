@@ -373,8 +373,7 @@ impl Shim {
         // Write the records while the lock is held, so that they cannot overwrite those of the next run.
         if let Some(files) = &self.files {
             if is_unrenewed {
-                let why = files::UNRENEWED.into();
-                let _ = files::write(&files.cause(), &CauseRecord { why, is_permanent: false });
+                let _ = files::write(&files.cause(), &CauseRecord::unrenewed());
             }
             let record = ExitRecord { order: self.order, init: status.init, at, exit, was_stopped: self.was_stopped };
             match files::write(&files.exit(), &record) {

@@ -65,8 +65,7 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
         return Err(format!("waiting for {other} in its group to stop"));
     }
 
-    // Busy start slots and earlier failures do not delay a companion. A pending check also appears as `Unfit::Busy`,
-    // but must be awaited.
+    // Busy start slots and earlier failures do not delay a companion, but a pending check does.
     let is_pending =
         state.standby(name, machine) == Some(Standby::Pending) || unit_obstacle(state, name, machine).is_some();
     if let Err(why) = check_joining(state, &round.load, member, machine)

@@ -93,7 +93,7 @@ fn find_capacity<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Memb
 
     // Nothing is displaced if a machine can take the servers now, or as soon as it has a start slot.
     let choice = rank_among(state, &round.load, subject, &allowed).choice;
-    let busy = choice.unfit.iter().filter(|(_, reason)| matches!(reason, Unfit::Busy(_))).map(|(machine, _)| machine);
+    let busy = choice.unfit.iter().filter(|(_, reason)| reason.is_awaited()).map(|(machine, _)| machine);
     let has_failed_on = |to: &MachineName| {
         matches!(choice.unfit.get(to), Some(Unfit::FailedThere(_)))
             || members.iter().any(|(name, _)| retrying(state, name).is_some_and(|it| it.tried.contains_key(to)))

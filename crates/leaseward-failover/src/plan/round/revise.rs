@@ -103,6 +103,6 @@ fn yielding_server<'v>(round: &Round<'_>, member: Member<'_>, violation: &'v Vio
     }
 
     let choice = rank(state, &round.load, name, other_server).choice;
-    let can_move = target(&choice).is_some() || choice.unfit.values().any(|reason| matches!(reason, Unfit::Busy(_)));
+    let can_move = target(&choice).is_some() || choice.unfit.values().any(Unfit::is_awaited);
     can_move.then_some(name.as_str())
 }
