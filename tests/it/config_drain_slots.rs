@@ -221,54 +221,6 @@ async fn failed_reload_is_retried_in_a_slot_even_after_an_agent_restart() {
 }
 
 #[tokio::test]
-async fn current_version_is_reloaded_in_a_slot_after_a_failed_rollback() {
-    let (lab, checks) = serving().await;
-    let reload = Reload::install(&lab);
-    lab.works(&["config", "policy", "app", "scan_each=200ms"]);
-    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
-    fs::write(&reload.fails, "").expect("written");
-    published(&lab, "app", &[("page", "v2")]);
-    reload.has_begun(3).await;
-    eventually("it serves in between", async || checked(checks).await == "ready up\n").await;
-    let other_slot = tokio::select! {
-        lease = take_slot(&lab, 0) => lease,
-        () = eventually("never", async || checked(checks).await == "never") => unreachable!("the polling never ends"),
-    };
-    until_slot_has_waiter(&lab).await;
-    let before = reload.times();
-    fs::write(&reload.hangs, "").expect("written");
-    other_slot.release().await.expect("given back");
-    reload.has_begun(before + 1).await;
-    assert_eq!(checked(checks).await, "drain\n");
-    assert_eq!(members(&lab, "app").await, Some(all_at("rejected", 1, 1)));
-    fs::remove_file(&reload.hangs).expect("removed");
-}
-
-#[tokio::test]
-async fn interrupted_reload_keeps_the_machine_drained_despite_a_new_version() {
-    let (mut lab, checks) = serving().await;
-    let reload = Reload::install(&lab);
-    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
-    eventually("it serves", async || checked(checks).await == "ready up\n").await;
-    fs::write(&reload.hangs, "").expect("written");
-    published(&lab, "app", &[("page", "v2")]);
-    reload.has_begun(2).await;
-    lab.kill_agent(0);
-    published(&lab, "app", &[("page", "v3")]);
-    lab.works(&["config", "rollout", "app", "finish"]);
-    let cluster = leaseward::Cluster::with_client(lab.client());
-    let other_slot = cluster.lease("config-drain/0").expect("a name").priority(1).acquire();
-    lab.start_machine(0);
-    tokio::select! {
-        _ = other_slot => panic!("the member waits for a drain slot while partly loaded"),
-        () = reload.has_begun(3) => {}
-    }
-    assert_eq!(checked(checks).await, "drain\n");
-    fs::remove_file(&reload.hangs).expect("removed");
-    eventually("it serves", async || checked(checks).await == "ready up\n").await;
-}
-
-#[tokio::test]
 async fn interrupted_reload_drains_the_machine_before_any_voter_responds() {
     let (mut lab, checks) = serving().await;
     let reload = Reload::install(&lab);
@@ -302,41 +254,6 @@ async fn removed_set_drains_its_machine_only_until_its_reload_ends() {
     assert_eq!(checked(checks).await, "drain\n");
     fs::remove_file(&reload.hangs).expect("removed");
     eventually("it serves", async || checked(checks).await == "ready up\n").await;
-}
-
-#[tokio::test]
-async fn interrupted_reload_is_retried_although_the_next_version_is_refused() {
-    let (mut lab, checks) = serving().await;
-    let reload = Reload::install(&lab);
-    lab.works(&["config", "policy", "app", "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/page\"]"]);
-    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
-    fs::write(&reload.hangs, "").expect("written");
-    published(&lab, "app", &[("page", "v2")]);
-    reload.has_begun(2).await;
-    lab.kill_agent(0);
-    published(&lab, "app", &[("page", "bad")]);
-    lab.works(&["config", "rollout", "app", "finish"]);
-    lab.start_machine(0);
-    reload.has_begun(3).await;
-    assert_eq!(checked(checks).await, "drain\n");
-    fs::remove_file(&reload.hangs).expect("removed");
-    eventually("it serves", async || checked(checks).await == "ready up\n").await;
-}
-
-#[tokio::test]
-async fn waiting_repair_uses_the_current_policy() {
-    let (lab, _) = serving().await;
-    let _reload = Reload::install(&lab);
-    lab.works(&["config", "policy", "app", "drift=repair"]);
-    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
-    let (other_slot, own) = (take_slot(&lab, 0).await, lab.set_dir(0, "app").join("state.db"));
-    fs::write(&own, "its own").expect("written");
-    until_slot_has_waiter(&lab).await;
-    lab.works(&["config", "policy", "app", "ignore=[\"*.db\"]"]);
-    lab.until("nothing is left to repair", async |lab| members(lab, "app").await, all_at("applied", 1, 1)).await;
-    other_slot.release().await.expect("given back");
-    lab.works(&["config", "put", "app", "page", "--text", "v2"]);
-    assert!(own.exists());
 }
 
 #[tokio::test]

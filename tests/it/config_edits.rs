@@ -7,9 +7,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use leaseward_raft::limits::AGENT_QUERY_TIMEOUT;
+use leaseward_state::command::PublishSet;
+use leaseward_state::config::Digest;
+use leaseward_state::{Command as StateCommand, SetName};
 use leaseward_test_support::left_out;
 use leaseward_tests::short_times::assert_within;
 use leaseward_tests::{Lab, Plan, eventually, is_root};
@@ -17,9 +19,6 @@ use rustix::fs::XattrFlags;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use tokio::time::Instant;
-
-/// The time that a member needs to notice and repair drift, with a wide margin.
-const REPAIR_WITHIN: Duration = Duration::from_secs(3);
 
 async fn lab(machines: usize) -> Lab {
     Lab::start(Plan { voters: 1, machines, ..Plan::default() }).await
@@ -139,18 +138,22 @@ async fn edit_is_exclusive_until_the_editor_exits_or_dies() {
     let set: Value = lab.until_some("the set", async |lab| lab.get("/v1/configs/app").await).await;
     assert_eq!(set["version"], 3, "one version for each who ended: {set}");
     third.close();
+
+    edit_of_a_removed_set_does_not_overwrite_its_successor(&lab).await;
 }
 
-#[tokio::test]
-async fn a_blob_is_not_taken_for_a_file_of_another_size() {
-    let lab = lab(0).await;
-    lab.works(&["config", "put", "app", "a", "--text", "1"]);
-    let digest = leaseward_sync::digest_of(b"1").to_string();
-    for (size, is_taken) in [(5, false), (0, false), (1, true)] {
-        let changes = serde_json::json!({ "changes": [{ "path": "b", "blob": { "digest": digest, "size": size } }] });
-        let (code, _, stderr) = lab.run(&["api", "POST", "/v1/configs/app/changes", &changes.to_string()]);
-        assert_eq!(code == Some(0), is_taken, "{size} bytes: {stderr}");
-    }
+async fn edit_of_a_removed_set_does_not_overwrite_its_successor(lab: &Lab) {
+    lab.works(&["config", "put", "app", "app.conf", "--text", "old"]);
+    let editor = Editor::new(lab, "late");
+    let child = editor.opened(lab, "ann").await;
+    lab.works(&["config", "rm", "app"]);
+    lab.works(&["config", "put", "app", "app.conf", "--text", "new"]);
+    editor.close();
+    let stderr = String::from_utf8_lossy(&child.wait_with_output().expect("it ends").stderr).into_owned();
+    assert_eq!(lab.works(&["config", "get", "app", "app.conf"]), "new");
+    let (_, draft) = stderr.split_once("your edits are saved in ").expect("the path is reported");
+    fs::remove_dir_all(Path::new(draft.trim()).parent().expect("a directory of its own")).expect("it was kept");
+    assert!(stderr.contains("recreated"), "{stderr}");
 }
 
 #[tokio::test]
@@ -171,22 +174,6 @@ async fn surprising_policy_causes_a_warning() {
     assert!(stderr.contains("Policy changes have no rollout"), "{stderr}");
     let stderr = stderr_of(&["rm", "app"]);
     assert!(stderr.contains("`ignore` patterns (*.db)"), "{stderr}");
-}
-
-#[tokio::test]
-async fn edit_of_a_removed_set_does_not_overwrite_its_successor() {
-    let lab = lab(0).await;
-    lab.works(&["config", "put", "app", "app.conf", "--text", "old"]);
-    let editor = Editor::new(&lab, "late");
-    let child = editor.opened(&lab, "ann").await;
-    lab.works(&["config", "rm", "app"]);
-    lab.works(&["config", "put", "app", "app.conf", "--text", "new"]);
-    editor.close();
-    let stderr = String::from_utf8_lossy(&child.wait_with_output().expect("it ends").stderr).into_owned();
-    assert_eq!(lab.works(&["config", "get", "app", "app.conf"]), "new");
-    let (_, draft) = stderr.split_once("your edits are saved in ").expect("the path is reported");
-    fs::remove_dir_all(Path::new(draft.trim()).parent().expect("a directory of its own")).expect("it was kept");
-    assert!(stderr.contains("recreated"), "{stderr}");
 }
 
 #[tokio::test]
@@ -288,19 +275,6 @@ async fn emptied_directory_is_adopted_only_on_request() {
 }
 
 #[tokio::test]
-async fn a_publisher_that_is_killed_leaves_nothing_of_its_tar_file() {
-    let lab = lab(0).await;
-    let temporary = lab.dir().join("temporary");
-    fs::create_dir(&temporary).expect("a directory");
-    let mut command = lab.command(&["config", "publish", "app", "--tar", "-"]);
-    let mut publisher = command.env("TMPDIR", &temporary).stdin(Stdio::piped()).spawn().expect("it starts");
-    let is_spool = |entry: fs::DirEntry| entry.path().join("standard-input.tar").exists();
-    eventually("it reads", async || fs::read_dir(&temporary).expect("it is there").flatten().any(is_spool)).await;
-    publisher.kill().and_then(|()| publisher.wait()).expect("it ends");
-    eventually("nothing is left", async || fs::read_dir(&temporary).expect("it is there").next().is_none()).await;
-}
-
-#[tokio::test]
 async fn unadoptable_drift_does_not_block_that_of_other_members() {
     let lab = lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);
@@ -326,55 +300,44 @@ async fn recreated_set_or_machine_is_reported_again() {
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
     lab.until("every member has it", async |lab| members(lab, "app").await, all_at(1, 2)).await;
     lab.works(&["config", "rm", "app"]);
+    let lock = lab.dir().join("m1/agent/sync/sets/app/lock");
+    let is_released = async || fs::File::open(&lock).expect("it is there").try_lock().is_ok();
+    eventually("the member stops managing the files", is_released).await;
     lab.works(&["config", "put", "app", "app.conf", "--text", "another first"]);
     lab.until("every member has the other version", async |lab| members(lab, "app").await, all_at(2, 2)).await;
     assert_eq!(live_file(&lab, 0, "app.conf"), "another first");
     lab.works(&["wait", "config/app=synced", "--timeout", "30s"]);
 
+    // The new set does not pass for the removed one.
+    let (_, _, stderr) = lab.run(&["wait", "config/app=synced@1"]);
+    assert!(stderr.contains("LW0816") && stderr.contains("recreated"), "{stderr}");
+    let (_, _, stderr) = lab.run(&["config", "put", "app", "a", "--text", "upon the old one", "--if-version", "1"]);
+    assert!(stderr.contains("LW0412"), "{stderr}");
+    lab.works(&["wait", "config/app=synced@2"]);
+
+    recreate_in_one_entry(&lab, 2).await;
+    lab.until("every member reports again", async |lab| members(lab, "app").await, all_at(3, 2)).await;
+
     // A machine is stopped until it is lost and removed, and then continues: as a new machine, with its old files.
-    lab.signal_agent(1, rustix::process::Signal::STOP);
+    lab.signal_agent(1, Signal::STOP);
     let removed = async |lab: &Lab| Some(lab.run(&["machine", "rm", "m2"]).0 == Some(0));
     lab.until("it is removed", removed, true).await;
-    lab.until("it is no longer listed", async |lab| members(lab, "app").await, all_at(2, 1)).await;
-    lab.signal_agent(1, rustix::process::Signal::CONT);
-    lab.until("it is there again", async |lab| members(lab, "app").await, all_at(2, 2)).await;
+    lab.until("it is no longer listed", async |lab| members(lab, "app").await, all_at(3, 1)).await;
+    lab.signal_agent(1, Signal::CONT);
+    lab.until("it is there again", async |lab| members(lab, "app").await, all_at(3, 2)).await;
 }
 
-#[tokio::test]
-async fn files_of_a_removed_set_are_not_repaired() {
-    let lab = lab(1).await;
-    lab.works(&["config", "policy", "app", "drift=repair"]);
-    lab.works(&["config", "put", "app", "app.conf", "--text", "published"]);
-    lab.until("it has it", async |lab| members(lab, "app").await, all_at(1, 1)).await;
-    let file = lab.set_dir(0, "app").join("app.conf");
-    fs::write(&file, "by hand").expect("written");
-    lab.until("the drift is repaired", async |lab| Some(live_file(lab, 0, "app.conf")), "published".to_owned()).await;
-    lab.works(&["config", "rm", "app"]);
-    // No other change could make it notice.
-    let mut round = 0;
-    let assert_not_repaired = async || {
-        round += 1;
-        let local_edit = format!("by hand {round}");
-        fs::write(&file, &local_edit).expect("written");
-        let repair_deadline = Instant::now() + REPAIR_WITHIN;
-        while Instant::now() < repair_deadline && live_file(&lab, 0, "app.conf") == local_edit {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        live_file(&lab, 0, "app.conf") == local_edit
-    };
-    eventually("its files are unmanaged", assert_not_repaired).await;
-}
-
-#[tokio::test]
-async fn link_that_escapes_through_another_link_is_refused() {
-    let lab = lab(0).await;
-    let from = lab.dir().join("from");
-    fs::create_dir_all(from.join("sub")).expect("directories");
-    std::os::unix::fs::symlink(".", from.join("sub/d")).expect("a link");
-    std::os::unix::fs::symlink("d/../../outside", from.join("sub/l")).expect("a link");
-    let (code, _, stderr) = lab.run(&["config", "publish", "app", "--from", text(&from)]);
-    assert!(code != Some(0) && stderr.contains("LW0804") && stderr.contains("sub/l"), "{stderr}");
-    assert!(!lab.works(&["config", "ls", "-o", "json"]).contains("\"newest\""), "it was published");
+/// Removes `app` and publishes one of its versions, so that an agent's next view is of another set with the same files.
+async fn recreate_in_one_entry(lab: &Lab, version: u64) {
+    let version = lab.get_at(0, &format!("/v1/configs/app/versions/{version}")).await.expect("it is there");
+    let version = &version["version"];
+    let [files, bytes] = ["files", "bytes"].map(|key| version[key].as_u64().expect("a number"));
+    let manifest = version["manifest"].as_str().and_then(Digest::parse).expect("its name");
+    let set = SetName::new("app").expect("a name");
+    let sets = vec![PublishSet { set: set.clone(), parent: Some(0), manifest, files, bytes, delta: None }];
+    let (author, message) = ("ann".to_owned(), "anew".to_owned());
+    let commands = vec![StateCommand::RemoveSet { set }, StateCommand::Publish { sets, author, message }];
+    lab.client().write(StateCommand::Atomic { conditions: Vec::new(), commands }).await.expect("the set is recreated");
 }
 
 fn xattr(path: &Path) -> Option<Vec<u8>> {
@@ -433,8 +396,48 @@ async fn extended_attributes_are_synced_and_checked_for_drift() {
 }
 
 #[tokio::test]
-async fn publish_beyond_the_storage_quota_is_refused() {
+async fn unfinished_or_invalid_publish_has_no_effect() {
     let lab = lab(0).await;
+    // Each step starts with a cluster that has no set.
+    killed_publisher_leaves_nothing_of_its_tar_file(&lab).await;
+    link_that_escapes_through_another_link_is_refused(&lab);
+    blob_is_not_taken_for_a_file_of_another_size(&lab);
+    publish_beyond_the_storage_quota_is_refused(&lab);
+}
+
+async fn killed_publisher_leaves_nothing_of_its_tar_file(lab: &Lab) {
+    let temporary = lab.dir().join("temporary");
+    fs::create_dir(&temporary).expect("a directory");
+    let mut command = lab.command(&["config", "publish", "app", "--tar", "-"]);
+    let mut publisher = command.env("TMPDIR", &temporary).stdin(Stdio::piped()).spawn().expect("it starts");
+    let is_spool = |entry: fs::DirEntry| entry.path().join("standard-input.tar").exists();
+    eventually("it reads", async || fs::read_dir(&temporary).expect("it is there").flatten().any(is_spool)).await;
+    publisher.kill().and_then(|()| publisher.wait()).expect("it ends");
+    eventually("nothing is left", async || fs::read_dir(&temporary).expect("it is there").next().is_none()).await;
+}
+
+fn link_that_escapes_through_another_link_is_refused(lab: &Lab) {
+    let from = lab.dir().join("links");
+    fs::create_dir_all(from.join("sub")).expect("directories");
+    std::os::unix::fs::symlink(".", from.join("sub/d")).expect("a link");
+    std::os::unix::fs::symlink("d/../../outside", from.join("sub/l")).expect("a link");
+    let (code, _, stderr) = lab.run(&["config", "publish", "app", "--from", text(&from)]);
+    assert!(code != Some(0) && stderr.contains("LW0804") && stderr.contains("sub/l"), "{stderr}");
+    assert!(!lab.works(&["config", "ls", "-o", "json"]).contains("\"newest\""), "it was published");
+}
+
+fn blob_is_not_taken_for_a_file_of_another_size(lab: &Lab) {
+    lab.works(&["config", "put", "app", "a", "--text", "1"]);
+    let digest = leaseward_sync::digest_of(b"1").to_string();
+    for (size, is_taken) in [(5, false), (0, false), (1, true)] {
+        let changes = serde_json::json!({ "changes": [{ "path": "b", "blob": { "digest": digest, "size": size } }] });
+        let (code, _, stderr) = lab.run(&["api", "POST", "/v1/configs/app/changes", &changes.to_string()]);
+        assert_eq!(code == Some(0), is_taken, "{size} bytes: {stderr}");
+    }
+    lab.works(&["config", "rm", "app"]);
+}
+
+fn publish_beyond_the_storage_quota_is_refused(lab: &Lab) {
     lab.works(&["policy", "set", "config_bytes_max=20"]);
     lab.works(&["config", "put", "app", "a", "--text", "0123456789"]);
     lab.works(&["config", "put", "other", "a", "--text", "0123456789"]);
@@ -486,6 +489,20 @@ async fn several_sets_are_published_together_or_not_at_all() {
     let (web, db) = (newest(&web).await, newest(&db).await);
     assert_eq!((web.0, db.0), (2, 3));
     assert_eq!(web.1, db.1, "one entry");
+
+    each_set_of_one_commit_that_members_refuse_is_named(&lab);
+}
+
+fn each_set_of_one_commit_that_members_refuse_is_named(lab: &Lab) {
+    let temp = tempfile::tempdir().expect("a directory");
+    fs::write(temp.path().join("a.tmpl"), "{{ nothing }}").expect("written");
+    let from = temp.path().to_str().expect("text");
+    for set in ["one", "two"] {
+        lab.works(&["config", "policy", set, "templates=true"]);
+    }
+    let (code, _, stderr) = lab.run(&["config", "publish", "one", "--from", from, "--also", &format!("two={from}")]);
+    let is_named = |set: &str| stderr.lines().any(|line| line.contains("LW0") && line.contains(&format!(" {set} v1")));
+    assert!(code == Some(1) && is_named("one") && is_named("two"), "{stderr}");
 }
 
 #[tokio::test]
@@ -556,20 +573,6 @@ async fn extended_attributes_survive_copies_and_tar_files_and_are_verified_there
     let bare = lab.dir().join("bare");
     lab.works(&["config", "pull", "app", "--to", text(&bare)]);
     assert_eq!(xattr(&bare.join("app.conf")), None);
-}
-
-#[tokio::test]
-async fn each_set_of_one_commit_that_members_refuse_is_named() {
-    let lab = lab(1).await;
-    let temp = tempfile::tempdir().expect("a directory");
-    fs::write(temp.path().join("a.tmpl"), "{{ nothing }}").expect("written");
-    let from = temp.path().to_str().expect("text");
-    for set in ["one", "two"] {
-        lab.works(&["config", "policy", set, "templates=true"]);
-    }
-    let (code, _, stderr) = lab.run(&["config", "publish", "one", "--from", from, "--also", &format!("two={from}")]);
-    let is_named = |set: &str| stderr.lines().any(|line| line.contains("LW0") && line.contains(&format!(" {set} v1")));
-    assert!(code == Some(1) && is_named("one") && is_named("two"), "{stderr}");
 }
 
 mod timed {

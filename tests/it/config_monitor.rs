@@ -3,9 +3,6 @@
 use std::fs;
 use std::time::Duration;
 
-use leaseward_state::command::PublishSet;
-use leaseward_state::config::Digest;
-use leaseward_state::{Command, SetName};
 use leaseward_tests::{Lab, Plan};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -22,8 +19,13 @@ async fn phase_and_version(lab: &Lab, set: &str) -> Option<(String, u64)> {
 }
 
 #[tokio::test]
-async fn a_file_that_is_watched_is_printed_once_for_each_version() {
+async fn versions_and_pins_are_shown() {
     let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
+    watched_file_is_printed_once_for_each_version(&lab).await;
+    pin_is_shown_with_its_author_and_reason(&lab).await;
+}
+
+async fn watched_file_is_printed_once_for_each_version(lab: &Lab) {
     let put = |set, text| lab.works(&["config", "put", set, "a", "--text", text]);
     put("app", "one;");
     let output_file = lab.dir().join("seen");
@@ -35,6 +37,24 @@ async fn a_file_that_is_watched_is_printed_once_for_each_version() {
     put("other", "no news of that file");
     put("app", "two;");
     lab.until("the next one is printed", printed, "one;two;".into()).await;
+}
+
+/// Needs two versions of `app`.
+async fn pin_is_shown_with_its_author_and_reason(lab: &Lab) {
+    lab.until("it has both", async |lab| phase_and_version(lab, "app").await, ("applied".into(), 2)).await;
+    lab.works(&["config", "pin", "app", "--machine", "m1", "--version", "1", "-m", "holds the old licence"]);
+    lab.until("it goes back", async |lab| phase_and_version(lab, "app").await, ("applied".into(), 1)).await;
+    let pin = member(lab, "app").await.expect("it is there")["pin"].clone();
+    assert_eq!((&pin["version"], &pin["machine"]), (&json!(1), &json!("m1")));
+    let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
+    assert!(monitor.contains("● applied") && monitor.contains("pinned at v1 by "), "{monitor}");
+    assert!(monitor.contains(": holds the old licence"), "{monitor}");
+    // Pin all members to their current files.
+    lab.works(&["config", "unpin", "app", "--machine", "m1"]);
+    lab.call(Method::POST, "/v1/configs/app/pin", Some(&json!({ "by": "ann" }))).await.expect("answered");
+    lab.until("it is left alone", async |lab| Some(phase_and_version(lab, "app").await?.0), "disabled".into()).await;
+    let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
+    assert!(monitor.contains("pinned as is by ann"), "{monitor}");
 }
 
 #[tokio::test]
@@ -106,52 +126,4 @@ async fn orphaned_check_is_killed_by_the_next_agent() {
     assert!(is_alive(&children()[1]), "the wrong one was ended");
     fs::write(&gate, "").expect("written");
     lab.until("the member continues", async |lab| phase_and_version(lab, "app").await, ("applied".into(), 1)).await;
-}
-
-#[tokio::test]
-async fn recreated_set_gets_new_reports() {
-    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
-    lab.works(&["config", "put", "app", "a", "--text", "one"]);
-    lab.until("it has it", async |lab| phase_and_version(lab, "app").await, ("applied".into(), 1)).await;
-    // In one entry, so that the agent's next view is of another set with the same files.
-    let version = lab.get_at(0, "/v1/configs/app/versions/1").await.expect("it is there")["version"].clone();
-    let number = |key: &str| version[key].as_u64().expect("a number");
-    let set = SetName::new("app").expect("a name");
-    let manifest = version["manifest"].as_str().and_then(Digest::parse).expect("its name");
-    let publish = PublishSet {
-        set: set.clone(),
-        parent: Some(0),
-        manifest,
-        files: number("files"),
-        bytes: number("bytes"),
-        delta: None,
-    };
-    let (author, message) = ("ann".to_owned(), "anew".to_owned());
-    let recreate = vec![Command::RemoveSet { set }, Command::Publish { sets: vec![publish], author, message }];
-    lab.client()
-        .write(Command::Atomic { conditions: Vec::new(), commands: recreate })
-        .await
-        .expect("the set is recreated");
-    lab.until("the member reports again", async |lab| phase_and_version(lab, "app").await, ("applied".into(), 2)).await;
-}
-
-#[tokio::test]
-async fn pin_is_shown_with_its_author_and_reason() {
-    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
-    lab.works(&["config", "put", "app", "a", "--text", "one"]);
-    lab.works(&["config", "put", "app", "a", "--text", "two"]);
-    lab.until("it has both", async |lab| phase_and_version(lab, "app").await, ("applied".into(), 2)).await;
-    lab.works(&["config", "pin", "app", "--machine", "m1", "--version", "1", "-m", "holds the old licence"]);
-    lab.until("it goes back", async |lab| phase_and_version(lab, "app").await, ("applied".into(), 1)).await;
-    let pin = member(&lab, "app").await.expect("it is there")["pin"].clone();
-    assert_eq!((&pin["version"], &pin["machine"]), (&json!(1), &json!("m1")));
-    let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
-    assert!(monitor.contains("● applied") && monitor.contains("pinned at v1 by "), "{monitor}");
-    assert!(monitor.contains(": holds the old licence"), "{monitor}");
-    // Pin all members to their current files.
-    lab.works(&["config", "unpin", "app", "--machine", "m1"]);
-    lab.call(Method::POST, "/v1/configs/app/pin", Some(&json!({ "by": "ann" }))).await.expect("answered");
-    lab.until("it is left alone", async |lab| Some(phase_and_version(lab, "app").await?.0), "disabled".into()).await;
-    let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
-    assert!(monitor.contains("pinned as is by ann"), "{monitor}");
 }

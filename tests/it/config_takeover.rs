@@ -88,17 +88,6 @@ async fn interrupted_takeover_keeps_later_edits() {
 }
 
 #[tokio::test]
-async fn directory_that_differs_only_in_ignored_files_needs_no_command() {
-    run(r#"
-        has_one_link() { test "$(stat -c %h $1)" = 1; }
-        echo 1 >src/a; cp -a src etc/app; echo secret >etc/app/key
-        policy 'ignore=["key"]'; publish 1
-        has etc/app/key secret; soon has_one_link etc/app/key
-    "#)
-    .await;
-}
-
-#[tokio::test]
 async fn mount_point_is_taken_over_with_the_files_layout() {
     run(r"
         mkdir etc/app; mount -t tmpfs none etc/app; echo old >etc/app/a; echo mine >etc/app/local
@@ -156,16 +145,6 @@ async fn reload_that_renews_the_mount_also_runs_for_identical_files() {
     run(r#"
         policy "reload.command=['sh', '-c', 'cd $PWD; umount ct; mount --bind etc/app ct']"
         for v in 1 2 2 3; do publish $v; soon shows ' applied'; has ct/a $v; done
-    "#)
-    .await;
-}
-
-#[tokio::test]
-async fn failed_first_reload_is_retried() {
-    run(r#"
-        policy "reload.command=['test', '-e', '$PWD/up']"
-        fails LW0812 publish 1
-        touch up; soon shows ' applied'
     "#)
     .await;
 }

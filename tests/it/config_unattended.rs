@@ -108,18 +108,3 @@ async fn render_prints_what_the_member_installs() {
     site.works("echo '{{ labels.rack }}' >src/b.tmpl");
     site.fails("leaseward config render app --from src --machine n1", "labels.rack has no value on n1");
 }
-
-#[tokio::test]
-async fn documented_templates_give_the_documented_results() {
-    let lab = crate::config::lab(&["labels = { zone = \"east\" }".to_owned()]).await;
-    let rows = include_str!("../../docs/reference/config-templates.md").lines().filter_map(|line| {
-        let (template, result) = line.split_once(" | `")?.1.strip_suffix("` |")?.split_once("` | `")?;
-        Some((template.replace("\\|", "|"), result))
-    });
-    let (templates, results): (Vec<_>, Vec<_>) = rows.unzip();
-    assert!(templates.len() > 10);
-    lab.works(&["config", "policy", "app", "templates=true"]);
-    lab.works(&["config", "put", "app", "a.tmpl", "--text", &templates.join("\n")]);
-    let (_, out, errors) = lab.run(&["config", "render", "app", "a", "--machine", "m1"]);
-    assert_eq!(out, results.join("\n"), "{errors}");
-}

@@ -339,6 +339,36 @@ async fn set_without_an_owner_policy_ignores_owners() {
     }
 }
 
+/// Removes the set `app`, and waits until the member has released it.
+async fn remove_set(fixture: &Fixture) {
+    fixture.wanted.send_modify(|wanted| drop(wanted.remove(&set("app"))));
+    // A busy member does not read the wanted state, so it would miss a deletion that is followed by a recreation.
+    let lock = fs::File::open(fixture.temp.path().join("state/sets/app/lock")).unwrap();
+    let released = async {
+        while lock.try_lock().is_err() {
+            tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(BOUND, released).await.expect("the member releases the set");
+    lock.unlock().unwrap();
+}
+
+#[tokio::test]
+async fn files_of_a_removed_set_are_not_repaired() {
+    let mut fixture = Fixture::new();
+    fixture.set_policy("app", |spec| (spec.drift, spec.scan_each_ms) = (DriftRule::Repair, 100));
+    fixture.want("app", fixture.voter.publish(1, &[("a", "published")]));
+    fixture.applied("app", 1).await;
+    fs::write(fixture.path("app/a"), "by hand").unwrap();
+    fixture.until_file("app/a", "published").await;
+
+    remove_set(&fixture).await;
+    fs::write(fixture.path("app/a"), "by hand").unwrap();
+    // Long enough for many scans.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    assert_eq!(fixture.read("app/a"), "by hand");
+}
+
 #[tokio::test]
 async fn recreated_set_is_reported_again() {
     let mut fixture = Fixture::new();
@@ -346,18 +376,6 @@ async fn recreated_set_is_reported_again() {
     fixture.want("app", v1);
     fixture.applied("app", 1).await;
     // Deleting the set also deletes its reports.
-    let remove_set = async |fixture: &Fixture| {
-        fixture.wanted.send_modify(|wanted| drop(wanted.remove(&set("app"))));
-        // A busy member does not read the wanted state, so it would miss a deletion that is followed by a recreation.
-        let lock = fs::File::open(fixture.temp.path().join("state/sets/app/lock")).unwrap();
-        let released = async {
-            while lock.try_lock().is_err() {
-                tokio::time::sleep(std::time::Duration::from_millis(2)).await;
-            }
-        };
-        tokio::time::timeout(BOUND, released).await.expect("the member releases the set");
-        lock.unlock().unwrap();
-    };
     remove_set(&fixture).await;
     fixture.want("other", v1);
     fixture.applied("other", 1).await;

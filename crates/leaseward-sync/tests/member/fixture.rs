@@ -220,9 +220,13 @@ impl Fixture {
     }
 
     pub(crate) fn start_with(&mut self, config: MemberConfig) {
+        self.start_behind(config, Arc::clone(&self.gate) as _);
+    }
+
+    /// Starts the member behind a load balancer of the test's choice.
+    pub(crate) fn start_behind(&mut self, config: MemberConfig, gate: Arc<dyn Gate>) {
         let (sender, reports) = mpsc::channel(1000);
         let source: Arc<dyn Source> = Arc::clone(&self.voter) as _;
-        let gate = Arc::clone(&self.gate) as _;
         self.member = Some(Member::spawn(config, self.wanted.subscribe(), source, gate, None, None, sender));
         self.reports = reports;
     }

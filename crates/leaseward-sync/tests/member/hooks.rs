@@ -11,6 +11,7 @@ use leaseward_state::config::spec::{DrainRule, Layout};
 use leaseward_state::server::Hook;
 use leaseward_sync::limits::UNDONE_AT_ONCE;
 use leaseward_test_support::left_out;
+use leaseward_test_support::wait::until;
 
 use super::fixture::*;
 use super::{hook, script};
@@ -90,6 +91,71 @@ async fn check_continues_when_its_version_is_released() {
     fixture.until(|report| matches!(report.state, SyncState::Running { .. })).await;
     assert_eq!(fixture.read("runs"), "bad");
     fs::remove_file(fixture.temp.path().join("hangs")).unwrap();
+    fixture.applied("app", 1).await;
+}
+
+#[tokio::test]
+async fn resync_request_survives_a_policy_change() {
+    let mut fixture = Fixture::new();
+    fixture.set_policy("app", |spec| spec.check = hanging(&fixture));
+    let hangs = fixture.temp.path().join("hangs");
+    fs::remove_file(&hangs).unwrap();
+    fixture.want("app", fixture.voter.publish(1, &[("a", "bad")]));
+    fixture.applied("app", 1).await;
+    fixture.until_cleaned_up("app").await;
+
+    fs::write(&hangs, "").unwrap();
+    fs::write(fixture.path("app/a"), "by hand").unwrap();
+    fixture.order("app", |wanted| wanted.attempt += 1);
+    fixture.until_file("runs", "badbad").await;
+    // This cancels the repair's check. The drift rule alone would repair nothing.
+    fixture.set_policy("app", |spec| spec.check = script("test -d {tree}"));
+    fixture.until_file("app/a", "bad").await;
+}
+
+#[tokio::test]
+async fn files_of_a_withdrawn_policy_neither_load_nor_fail_the_version() {
+    let mut fixture = Fixture::new();
+    let (runs, loaded, hangs) = (fixture.path("runs"), fixture.path("loaded"), fixture.temp.path().join("hangs"));
+    let check = format!(
+        "printf x >> {}; test -e {{tree}}/a; while test -e {}; do sleep 0.05; done",
+        runs.display(),
+        hangs.display()
+    );
+    let check = script(&check).map(|hook| Hook { timeout_ms: 3_600_000, ..hook });
+    let reload = script(&format!("cat {{tree}}/a >> {}; test ! -e {{tree}}/rendered", loaded.display()));
+    fixture.set_policy("app", |spec| (spec.check, spec.reload) = (check, reload));
+    fixture.want("app", fixture.voter.publish(1, &[("a", "plain"), ("rendered.tmpl", "{{ 1 + 1 }}")]));
+    fixture.applied("app", 1).await;
+
+    fs::write(&hangs, "").unwrap();
+    fixture.set_policy("app", |spec| spec.templates = true);
+    fixture.until_file("runs", "xx").await;
+    fixture.set_policy("app", |spec| spec.templates = false);
+    // A member that has this set also has the policy.
+    fixture.want("other", fixture.voter.publish(1, &[("a", "1")]));
+    fixture.applied("other", 1).await;
+    fs::remove_file(&hangs).unwrap();
+    until("the rendered files are gone", || !fixture.path(".app.leaseward-next").exists()).await;
+    fixture.order("app", |wanted| wanted.attempt = 1);
+    fixture.until(|report| report.terms.attempt == 1 && report.state == SyncState::Applied).await;
+    assert_eq!(fixture.read("loaded"), "plain");
+
+    fixture.set_policy("app", |spec| spec.templates = true);
+    fixture.rejected(1).await;
+    fixture.set_policy("app", |spec| spec.templates = false);
+    fixture.applied("app", 1).await;
+}
+
+#[tokio::test]
+async fn failed_first_reload_is_retried() {
+    let mut fixture = Fixture::new();
+    let up = fixture.temp.path().join("up");
+    fixture.set_policy("app", |spec| spec.reload = script(&format!("test -e {}", up.display())));
+    fixture.want("app", fixture.voter.publish(1, &[("a", "1")]));
+    let reason = fixture.rejected(1).await;
+    assert!(reason.starts_with("LW0812"), "{reason}");
+    fs::write(&up, "").unwrap();
     fixture.applied("app", 1).await;
 }
 

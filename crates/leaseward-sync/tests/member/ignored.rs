@@ -1,8 +1,24 @@
 //! Tests ignored paths that overlap with a version's paths.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
+use leaseward_test_support::wait::until;
+
 use super::*;
+
+#[tokio::test]
+async fn directory_that_differs_only_in_ignored_files_needs_no_takeover() {
+    let mut fixture = Fixture::new();
+    let source = fixture.temp.path().join("source");
+    write(&source, &[("a", "1")]);
+    write(&fixture.path("app"), &[("a", "1"), ("key", "secret")]);
+    fixture.set_policy("app", |spec| spec.ignore = vec!["key".to_owned()]);
+    fixture.want("app", fixture.voter.publish_dir(1, &source));
+    fixture.applied("app", 1).await;
+    assert_eq!(fixture.read("app/key"), "secret");
+    until("the ignored file has no other link", || fs::metadata(fixture.path("app/key")).unwrap().nlink() == 1).await;
+}
 
 #[tokio::test]
 async fn newly_ignored_file_is_preserved_in_both_layouts() {

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
+mod drain_slots;
 mod drift;
 mod fetching;
 mod fixture;
@@ -274,6 +275,25 @@ async fn live_version_is_rendered_again_when_templates_are_enabled() {
     fixture.set_policy("app", |spec| spec.templates = false);
     fixture.applied("app", 1).await;
     assert_eq!(fixture.read("app/a.tmpl"), "{{ 1 + 1 }}");
+}
+
+#[tokio::test]
+async fn documented_templates_give_the_documented_results() {
+    let rows = include_str!("../../../../docs/reference/config-templates.md").lines().filter_map(|line| {
+        let (template, result) = line.split_once(" | `")?.1.strip_suffix("` |")?.split_once("` | `")?;
+        Some((template.replace("\\|", "|"), result))
+    });
+    let (templates, results): (Vec<_>, Vec<_>) = rows.unzip();
+    assert!(templates.len() > 10);
+
+    let mut fixture = Fixture::new();
+    fixture.stop().await;
+    let facts = Facts { machine: "m1".into(), labels: BTreeMap::from([("zone".into(), "east".into())]) };
+    fixture.start_with(MemberConfig { facts, ..fixture.config() });
+    fixture.set_policy("app", |spec| spec.templates = true);
+    fixture.want("app", fixture.voter.publish(1, &[("a.tmpl", &templates.join("\n"))]));
+    let report = fixture.until(|report| matches!(report.state, SyncState::Applied | SyncState::Rejected { .. })).await;
+    assert_eq!(fixture.read("app/a"), results.join("\n"), "{report:?}");
 }
 
 #[tokio::test]
