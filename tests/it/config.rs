@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use leaseward_tests::{Lab, Plan, eventually};
 use serde_json::{Value, json};
@@ -84,17 +83,6 @@ async fn a_staged_first_version_that_one_member_refuses_is_live_nowhere() {
 }
 
 #[tokio::test]
-async fn server_does_not_wait_for_a_first_version_to_bake() {
-    let lab = lab(&[String::new(), String::new(), String::new()]).await;
-    lab.works(&["config", "policy", "app", "rollout.canaries=1", "rollout.bake=10m"]);
-    published(&lab, "app", &[("a", "1")]);
-    let file = lab.dir().join("needs.toml");
-    fs::write(&file, "command = [\"sleep\", \"1000\"]\ncandidates = [\"m3\"]\nconfig = [\"app\"]\n").expect("written");
-    lab.works(&["server", "apply", "-f", file.to_str().expect("text")]);
-    assert_eq!([0, 1, 2].map(|machine| live_file(&lab, machine, "app", "a")), ["1", "", "1"]);
-}
-
-#[tokio::test]
 async fn bad_version_stops_at_its_canary_and_is_rolled_back_automatically() {
     let lab = replicated_lab(&["labels = { role = \"canary\" }".into(), String::new(), String::new()]).await;
     let check = "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/app.conf\"]";
@@ -155,7 +143,7 @@ async fn bad_version_stops_at_its_canary_and_is_rolled_back_automatically() {
 }
 
 #[tokio::test]
-async fn an_operator_halts_resumes_and_pins() {
+async fn bake_yields_to_an_operator_and_to_a_waiting_server() {
     let lab = lab(&[String::new(), String::new(), String::new()]).await;
     published(&lab, "app", &[("a", "1")]);
     lab.until("every member has the first version", async |lab| members(lab, "app").await, all_at("applied", 1, 3))
@@ -183,27 +171,18 @@ async fn an_operator_halts_resumes_and_pins() {
     lab.works(&["wait", "config/app=synced", "--timeout", "30s"]);
     lab.works(&["config", "unpin", "app", "--machine", "m3"]);
     lab.until("the unpinned member catches up", async |lab| members(lab, "app").await, all_at("applied", 2, 3)).await;
+
+    server_does_not_wait_for_a_first_version_to_bake(&lab);
 }
 
-#[tokio::test]
-async fn staged_members_switch_together_once_all_have_it() {
-    // Long enough that a stopped agent stays connected during the other checks.
-    let lab = Lab::start(Plan { machines: 2, ttl: Duration::from_secs(30), ..Plan::default() }).await;
-    lab.works(&["config", "policy", "app", "rollout.staged=true"]);
-    published(&lab, "app", &[("a", "1")]);
-    lab.until("every member has the first version", async |lab| members(lab, "app").await, all_at("applied", 1, 2))
-        .await;
-    lab.signal_agent(1, rustix::process::Signal::STOP);
-    published(&lab, "app", &[("a", "2")]);
-    let ready = async |lab: &Lab| Some(members(lab, "app").await?["m1"].0.clone());
-    lab.until("m1 has it ready", ready, "on_disk".into()).await;
-    // It would switch within milliseconds if it did not wait. Meanwhile the same member completes other work.
-    published(&lab, "other", &[("x", "x")]);
-    lab.until("m1 still syncs other sets", async |lab| Some(live_file(lab, 0, "other", "x")), "x".into()).await;
-    assert_eq!((live_file(&lab, 0, "app", "a"), ready(&lab).await), ("1".into(), Some("on_disk".into())));
-    lab.signal_agent(1, rustix::process::Signal::CONT);
-    lab.until("both have it", async |lab| members(lab, "app").await, all_at("applied", 2, 2)).await;
-    assert_eq!((live_file(&lab, 0, "app", "a"), live_file(&lab, 1, "app", "a")), ("2".into(), "2".into()));
+fn server_does_not_wait_for_a_first_version_to_bake(lab: &Lab) {
+    lab.works(&["config", "policy", "first", "rollout.canaries=1", "rollout.bake=10m"]);
+    published(lab, "first", &[("a", "1")]);
+    let file = lab.dir().join("needs.toml");
+    fs::write(&file, "command = [\"sleep\", \"1000\"]\ncandidates = [\"m3\"]\nconfig = [\"first\"]\n")
+        .expect("written");
+    lab.works(&["server", "apply", "-f", file.to_str().expect("text")]);
+    assert_eq!([0, 1, 2].map(|machine| live_file(lab, machine, "first", "a")), ["1", "", "1"]);
 }
 
 #[tokio::test]
@@ -240,6 +219,7 @@ async fn rejection_by_a_staged_member_is_shown_until_an_operator_acts() {
     let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
     let (_, explained, _) = lab.run(&["explain", "config/app"]);
     assert!(monitor.contains("no room here") && explained.contains("rejected v2: LW0811"), "{monitor}{explained}");
+    assert_eq!([0, 1].map(|machine| live_file(&lab, machine, "app", "a")), ["1"; 2], "no member switched");
     // Resuming skips m2, which does not get the version again.
     lab.works(&["config", "rollout", "app", "resume"]);
     lab.until("the other one has it", async |lab| Some(live_file(lab, 0, "app", "a")), "2".into()).await;

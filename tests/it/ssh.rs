@@ -145,21 +145,7 @@ impl Scenario {
 }
 
 #[tokio::test]
-async fn server_moves_off_the_remote_machine_and_back() {
-    let Some(scenario) = Scenario::with_long_ttl().await else { return };
-    scenario.apply(&[], "");
-    scenario.runs_on("far").await;
-    let remote_machine = scenario.remote_machine().await;
-    assert_eq!(remote_machine["labels"]["manager"], "ssh", "{remote_machine}");
-    scenario.operate(&["server", "move", "pay", "--to", "m1"]);
-    scenario.runs_on("m1").await;
-    scenario.operate(&["server", "move", "pay", "--to", "far"]);
-    scenario.runs_on("far").await;
-    assert_eq!(scenario.stamps.exclusive().len(), 3);
-}
-
-#[tokio::test]
-async fn reconnect_within_the_ttl_restarts_nothing() {
+async fn server_survives_a_reconnect_within_the_ttl_and_moves_off_and_back() {
     let Some(mut scenario) = Scenario::with_long_ttl().await else { return };
     scenario.apply(&[], "");
     let before = scenario.runs_on("far").await;
@@ -176,6 +162,14 @@ async fn reconnect_within_the_ttl_restarts_nothing() {
         assert_eq!((&now["pid"], &now["token"]), (&before["pid"], &before["token"]));
     }
     assert_eq!(scenario.stamps.exclusive().len(), 1, "it was started again");
+
+    let remote_machine = scenario.remote_machine().await;
+    assert_eq!(remote_machine["labels"]["manager"], "ssh", "{remote_machine}");
+    for machine in ["m1", "far"] {
+        scenario.operate(&["server", "move", "pay", "--to", machine]);
+        scenario.runs_on(machine).await;
+    }
+    assert_eq!(scenario.stamps.exclusive().len(), 3);
 }
 
 /// Returns the process id that the control script wrote down.
