@@ -1,7 +1,9 @@
 //! A real PostgreSQL server in a temporary directory, on loopback. Under root it runs as `nobody`.
 
 use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -12,18 +14,25 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-use crate::{WAIT_MAX, free_port, is_root, signal};
+use crate::{WAIT_MAX, free_port, is_root, profile_dir, signal};
 
 /// The password of the role `app`, which owns the database `postgres` and is no superuser.
 pub const PASSWORD: &str = "tr0ub4dor-secret";
 
 const NOBODY: u32 = 65_534;
 
+const INITDB_ARGUMENTS: &[&str] = &["-D", "data", "-U", "postgres", "--no-sync", "--no-locale", "--wal-segsize=1"];
+
 /// Returns the directory of PostgreSQL's programs: `TEST_PGBIN`, or else that of the newest Debian package.
 pub fn programs() -> Option<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let installed = versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("initdb").exists());
     std::env::var_os("TEST_PGBIN").map(PathBuf::from).or_else(|| installed.max())
+}
+
+/// Copies a directory with its owners and modes. Returns whether that worked.
+fn copy_tree(from: &Path, to: &Path) -> bool {
+    Command::new("cp").arg("-a").arg(from).arg(to).output().is_ok_and(|output| output.status.success())
 }
 
 /// A server. Dropping it stops it.
@@ -43,7 +52,7 @@ impl Postgres {
             left_out!("PostgreSQL is not installed, or has no ordinary user to run as");
             return None;
         };
-        postgres.run("initdb", &["-D", "data", "-U", "postgres", "--no-sync", "--no-locale", "--wal-segsize=1"]);
+        postgres.create_data();
         let access = "local all postgres trust\nlocal replication postgres trust\nhost all app all scram-sha-256\n\
                       local all app scram-sha-256\n";
         fs::write(postgres.path("data/pg_hba.conf"), access).expect("written");
@@ -62,6 +71,29 @@ impl Postgres {
             std::os::unix::fs::chown(dir.path(), Some(NOBODY), Some(NOBODY)).ok()?;
         }
         Some(Self { bin, dir, port: free_port(), server: None })
+    }
+
+    /// Creates `data`. A copy takes a tenth of the CPU time of `initdb`, so the first test leaves a template in the
+    /// build directory. The template is only a cache: a test that cannot use it runs `initdb`.
+    fn create_data(&self) {
+        let owner = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.uid());
+        let program = fs::metadata(self.bin.join("initdb")).expect("initdb is installed");
+        let mut key = DefaultHasher::new();
+        (&self.bin, program.mtime(), INITDB_ARGUMENTS, owner(self.dir.path())).hash(&mut key);
+        let (template, data) = (profile_dir().join(format!("initdb-{:016x}", key.finish())), self.path("data"));
+        if owner(&template) == owner(self.dir.path()) && copy_tree(&template, &data) {
+            return;
+        }
+
+        fs::remove_dir_all(&data).ok();
+        self.run("initdb", INITDB_ARGUMENTS);
+
+        // Tests run concurrently, so the template must appear complete or not at all.
+        let Ok(staging) = tempfile::tempdir_in(profile_dir()) else { return };
+        let staged = staging.path().join("data");
+        if copy_tree(&data, &staged) {
+            fs::rename(staged, template).ok();
+        }
     }
 
     /// Returns a stopped physical copy. With `is_standby` it follows this server once it is started.
