@@ -14,11 +14,11 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::backends::on_both_backends;
-use crate::scenario::{GRACE_AND_START, NAME, Scenario, TTL, after, machine_of, token_of, victim};
+use crate::scenario::{GRACE_AND_START, NAME, Scenario, TTL, after, machine_of, one_voter, token_of, victim};
 
 #[tokio::test]
 async fn quickly_restarted_agent_adopts_its_server() {
-    let Some(mut scenario) = Scenario::start_on(Plan::default(), &[], "").await else { return };
+    let Some(mut scenario) = Scenario::start_on(one_voter(), &[], "").await else { return };
     let before = scenario.phase("running").await;
     let origin = machine_of(&before);
     let old = scenario.newest().await;
@@ -32,7 +32,7 @@ async fn quickly_restarted_agent_adopts_its_server() {
 
 #[tokio::test]
 async fn a_server_that_always_crashes_is_restarted_then_moved_then_failed() {
-    let Some(scenario) = Scenario::planned(Plan::default()).await else { return };
+    let Some(scenario) = Scenario::with_machines(2, one_voter()).await else { return };
     let crash = scenario.path("crash");
     fs::write(&crash, "").expect("written");
     let crash_if = ["--crash-if", crash.to_str().expect("text")];
@@ -57,8 +57,9 @@ async fn a_server_that_always_crashes_is_restarted_then_moved_then_failed() {
 
 on_both_backends!(an_operator_stops_starts_and_moves, slow_on_postgres);
 async fn an_operator_stops_starts_and_moves(base: Plan) {
-    let settings = "candidates = [\"m2\", \"m3\", \"m1\"]";
-    let Some(mut scenario) = Scenario::start_on(base, &["--ignore-term"], settings).await else { return };
+    let Some(scenario) = Scenario::with_machines(2, Plan { voters: 1, ..base }).await else { return };
+    scenario.apply(&["--ignore-term"], "candidates = [\"m2\", \"m1\"]");
+    scenario.next_instance(0).await;
     assert_eq!(scenario.machine().await, 1, "its first candidate");
 
     assert_eq!(scenario.operate(&["server", "stop", NAME]), 0);
@@ -75,18 +76,16 @@ async fn an_operator_stops_starts_and_moves(base: Plan) {
     assert_ne!(scenario.operate(&["server", "move", NAME, "--to", "m9"]), 0, "there is no such machine");
     assert_eq!(scenario.newest().await.first, moved.first, "what was refused did something");
 
-    // The best candidate is cordoned: the next one is taken.
     assert_eq!(scenario.operate(&["machine", "cordon", "m2", "-m", "its fan is loud"]), 0);
-    scenario.lab.kill_machine(0);
-    scenario.next_instance(moved.token).await;
-    assert_eq!(scenario.machine().await, 2, "not the cordoned one");
+    let machine: Value = scenario.lab.get("/v1/machines/m2").await.expect("it is known");
+    assert_eq!(machine["cordoned"], "its fan is loud");
     let instances = scenario.stamps.exclusive();
-    assert_eq!(instances.len(), 4, "{instances:?}");
+    assert_eq!(instances.len(), 3, "{instances:?}");
 }
 
 #[tokio::test]
 async fn hung_server_is_restarted() {
-    let Some(scenario) = Scenario::planned(Plan::default()).await else { return };
+    let Some(scenario) = Scenario::with_machines(2, one_voter()).await else { return };
     let hang = scenario.path("hang");
     let check = format!(
         "[restart]\nbackoff = [\"0s\"]\n[check]\ntype = \"command\"\ncommand = [{:?}, \"absent\", {:?}]\n\

@@ -12,7 +12,7 @@ use leaseward_tests::{Lab, Plan};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::scenario::{GRACE_AND_START, NAME, Scenario, TTL, after};
+use crate::scenario::{GRACE_AND_START, NAME, Scenario, TTL, after, one_voter};
 
 impl Scenario {
     /// Writes a hook that records its machine and the instance that it prepares for, and then runs `last_command`.
@@ -87,7 +87,7 @@ async fn returning_machine_keeps_its_server_and_the_preparation_ends() {
 
 #[tokio::test]
 async fn machine_that_lacks_the_program_is_skipped() {
-    let Some(mut scenario) = Scenario::planned(Plan::default()).await else { return };
+    let Some(mut scenario) = Scenario::planned(one_voter()).await else { return };
     let hook = scenario.hook("[ $LEASEWARD_MACHINE = m3 ] || { echo no disk here; exit 2; }");
     scenario.apply(&[], &scenario.on_every_machine(&hook));
     let old = scenario.next_instance(0).await;
@@ -106,7 +106,7 @@ mod timed {
 
     #[tokio::test]
     async fn failover_target_is_prepared_before_the_session_expires() {
-        let Some(mut scenario) = Scenario::planned(Plan::default().short_ttl()).await else { return };
+        let Some(mut scenario) = Scenario::planned(one_voter().short_ttl()).await else { return };
         let hook = scenario.hook("");
         scenario.apply(&[], &scenario.on_every_machine(&hook));
         let old = scenario.next_instance(0).await;

@@ -31,10 +31,20 @@ pub(crate) fn victim() -> &'static str {
     env!("CARGO_BIN_EXE_leaseward-victim")
 }
 
+/// Returns the plan for a test in which no voter fails.
+pub(crate) fn one_voter() -> Plan {
+    Plan { voters: 1, ..Plan::default() }
+}
+
 impl Scenario {
     /// Starts a lab with three machines. Reports a skip if they cannot fence servers.
     pub(crate) async fn planned(plan: Plan) -> Option<Self> {
-        let lab = Lab::start(Plan { machines: 3, ..plan }).await;
+        Self::with_machines(3, plan).await
+    }
+
+    /// As [`Scenario::planned`], with this number of machines.
+    pub(crate) async fn with_machines(machines: usize, plan: Plan) -> Option<Self> {
+        let lab = Lab::start(Plan { machines, ..plan }).await;
         let machines: Value = lab.until_some("machines are listed", async |lab| lab.get("/v1/machines").await).await;
         let fence = machines["items"][0]["fence"].as_str().expect("a level").to_owned();
         if fence == "F0" {
@@ -45,9 +55,9 @@ impl Scenario {
         Some(Self { lab, stamps })
     }
 
-    /// Starts a lab with a short TTL, and a server that runs.
+    /// Starts a lab with one voter and a short TTL, and a server that runs.
     pub(crate) async fn start(options: &[&str], settings: &str) -> Option<Self> {
-        Self::start_on(Plan::default().short_ttl(), options, settings).await
+        Self::start_on(one_voter().short_ttl(), options, settings).await
     }
 
     /// As [`Scenario::start`], with this plan.
@@ -99,12 +109,21 @@ impl Scenario {
 
     /// Waits for the first instance under a token greater than this one.
     pub(crate) async fn next_instance(&self, token: u64) -> Instance {
-        self.lab.until_some("an instance runs under a new token", async |_| self.stamps.after(token)).await
+        let next = async |_: &Lab| {
+            // Reading all stamps is expensive.
+            self.stamps.tail().filter(|(newest, _)| *newest > token)?;
+            self.stamps.after(token)
+        };
+        self.lab.until_some("an instance runs under a new token", next).await
     }
 
     /// Waits until the newest instance differs from this one, and returns it.
     pub(crate) async fn other_instance(&self, than: &Instance) -> Instance {
-        let newer = async |_: &Lab| self.stamps.newest().filter(|instance| instance.first > than.first);
+        let newer = async |_: &Lab| {
+            // Reading all stamps is expensive.
+            self.stamps.tail().filter(|(_, started)| *started > than.first)?;
+            self.stamps.newest().filter(|instance| instance.first > than.first)
+        };
         self.lab.until_some("another instance runs", newer).await
     }
 

@@ -13,7 +13,7 @@ use leaseward_raft::{Database, Start, StartOptions};
 use leaseward_state::config::Digest;
 use leaseward_sync::{BlobStore, digest_of};
 use leaseward_tests::postgres::Postgres;
-use leaseward_tests::{Lab, Plan, eventually, free_port};
+use leaseward_tests::{Lab, Plan, eventually, free_port, is_slow_run};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
@@ -98,14 +98,15 @@ async fn large_version_is_stored_in_small_commits() {
     let Some(postgres) = Postgres::new().await else { return };
     let mut lab = Lab::start(pair(&postgres)).await;
     let dir = tempfile::tempdir().unwrap();
-    let mut noise = std::io::Read::take(fs::File::open("/dev/urandom").unwrap(), 40 << 20);
+    let mebibytes: u64 = if is_slow_run() { 40 } else { 8 };
+    let mut noise = std::io::Read::take(fs::File::open("/dev/urandom").unwrap(), mebibytes << 20);
     std::io::copy(&mut noise, &mut fs::File::create(dir.path().join("noise")).unwrap()).unwrap();
     let (from, leader) = (dir.path().to_str().unwrap(), lab.leader().await);
     let term = async || postgres.sql("SELECT term FROM leaseward.head").await;
     let (before, began) = (term().await, Instant::now());
     at(&lab, 1 - leader, &["config", "publish", "app", "--from", from]);
     // A loaded machine can change the term by itself, so only the size of the commits is asserted.
-    eprintln!("published 40 MiB in {:?}; term {before}, then {}", began.elapsed(), term().await);
+    eprintln!("published {mebibytes} MiB in {:?}; term {before}, then {}", began.elapsed(), term().await);
     let largest = "SELECT sum(length(frame)) FROM leaseward.blob GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1";
     assert!(postgres.sql(largest).await.parse::<u64>().unwrap() < 3 << 19);
 

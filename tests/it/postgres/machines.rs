@@ -1,6 +1,7 @@
 //! Two machines that lose power, each other or the database. Each is a voter and runs a server.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use leaseward_test_support::left_out;
 use leaseward_test_support::tolerated::TTL_LONG;
@@ -42,7 +43,9 @@ impl Pair {
     async fn executes(&self, server: usize, host: usize) {
         let now = boot_ns();
         let is_on_host = |instance: Instance| instance.machine == machine_number(HOSTS[host]) && instance.last > now;
-        let holds = async |_: &Hosts| self.stamps[server].newest().is_some_and(is_on_host);
+        // Reading all stamps is expensive, so it waits until there is a new one.
+        let has_new_stamp = || self.stamps[server].age().is_some_and(|age| age < Duration::from_nanos(boot_ns() - now));
+        let holds = async |_: &Hosts| has_new_stamp() && self.stamps[server].newest().is_some_and(is_on_host);
         self.hosts.until(&format!("s{server} executes on {}", HOSTS[host]), holds).await;
     }
 
@@ -93,12 +96,14 @@ async fn either_machine_loses_power_and_the_other_takes_over_its_servers() {
 #[tokio::test]
 async fn machines_lose_each_other_and_exactly_one_continues() {
     let Some(pair) = Pair::start().await else { return };
+    let tokens = || pair.stamps.each_ref().map(|stamps| stamps.tail().map(|(token, _)| token));
+    let before = tokens();
     for host in [0, 1] {
         pair.drop_packets(HOSTS[host], Some(pair.hosts.address(1 - host)));
     }
     // The leader's side continues, but on a loaded machine the leader can change at any time.
     let machine_of = |server: usize| pair.stamps[server].newest().map(|instance| instance.machine);
-    eventually("both servers are on one side", async || machine_of(0) == machine_of(1)).await;
+    eventually("both servers are on one side", async || tokens() != before && machine_of(0) == machine_of(1)).await;
     let winner = usize::from(machine_of(0) == Some(machine_number(HOSTS[1])));
     assert_eq!(pair.starts([winner; 2]).await[1 - winner], 2);
     eventually("only one side accepts writes", async || pair.accepts_write(winner) && !pair.accepts_write(1 - winner))

@@ -16,7 +16,7 @@ use crate::scenario::Scenario;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_outage_stops_servers_in_time_and_they_return() {
     let Some(mut postgres) = Postgres::new().await else { return };
-    let Some(scenario) = Scenario::planned(pair(postgres.leasing())).await else { return };
+    let Some(scenario) = Scenario::with_machines(2, pair(postgres.leasing())).await else { return };
     scenario.apply(&["--ignore-term"], "");
     let instance = scenario.newest().await;
     postgres.kill();
@@ -86,7 +86,8 @@ mod timed {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
         let Some(mut postgres) = Postgres::new().await else { return };
-        let Some(scenario) = Scenario::planned(Plan { ttl: Duration::from_secs(11), ..pair(postgres.leasing()) }).await
+        let Some(scenario) =
+            Scenario::with_machines(1, Plan { ttl: Duration::from_secs(11), ..pair(postgres.leasing()) }).await
         else {
             return;
         };
@@ -108,7 +109,8 @@ mod timed {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn commits_of_a_tenth_of_the_ttl_stop_nothing() {
         let Some(postgres) = Postgres::new().await else { return };
-        let Some(scenario) = Scenario::planned(Plan { ttl: Duration::from_secs(15), ..pair(postgres.leasing()) }).await
+        let Some(scenario) =
+            Scenario::with_machines(2, Plan { ttl: Duration::from_secs(15), ..pair(postgres.leasing()) }).await
         else {
             return;
         };

@@ -102,7 +102,7 @@ async fn replace(postgres: &mut Postgres, mut by: Postgres) {
 
 /// Loses an acknowledged grant, a server's placement and a config version to `damage`, and recovers.
 async fn survives(postgres: &mut Postgres, damage: impl AsyncFnOnce(&mut Postgres, Postgres, &mut Lab)) {
-    let Some(mut scenario) = Scenario::planned(pair(postgres)).await else { return };
+    let Some(mut scenario) = Scenario::with_machines(2, pair(postgres)).await else { return };
     let copy = postgres.copy(false);
     postgres.run("pg_dump", &["--clean", "--schema=leaseward", "--file=full.sql"]);
     postgres.run("pg_dump", &["--data-only", "--schema=leaseward", "--file=data.sql"]);

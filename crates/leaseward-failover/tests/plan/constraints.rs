@@ -3,11 +3,12 @@
 use std::assert_matches;
 
 use expect_test::{Expect, expect};
+use leaseward_failover::placement::move_objection;
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{Failback, FenceLevel, ManagerKind, Wanted};
 use leaseward_state::{Command, Reply, ServerName, Term, UnixMillis};
 
-use crate::world::{World, machines, ms};
+use crate::world::{World, machine, machines, ms, server};
 
 #[track_caller]
 pub(super) fn check(world: &mut World, expected: &Expect) {
@@ -64,6 +65,40 @@ fn anti_affinity_applies_in_both_directions() {
     settle(&mut world, &["b"]);
     world.server("c", |spec| spec.candidates = machines(&["m1", "m2"]));
     check(&mut world, &expect!["assign c to m2 (Started)\n"]);
+}
+
+#[test]
+fn labels_and_anti_affinity_hold_at_start_move_and_failover() {
+    let mut world = World::default();
+    for (name, disk) in [("m1", "local"), ("m2", "san"), ("m3", "san")] {
+        world.machine_with(name, |profile| drop(profile.labels.insert("disk".into(), disk.into())));
+    }
+    for (name, apart_from, start) in [("db", vec![], "+db@m2"), ("reports", vec![server("db")], "+reports@m3")] {
+        world.server(name, |spec| {
+            (spec.candidates, spec.apart_from) = (machines(&["m1", "m2", "m3"]), apart_from);
+            spec.labels.insert("disk".into(), "san".into());
+        });
+        assert_eq!(world.converge(), start);
+    }
+
+    for (target, reason) in [("m1", "label disk=san is required"), ("m3", "runs reports")] {
+        let objection = move_objection(&world.state, &server("db"), &machine(target)).unwrap();
+        assert!(objection.contains(reason), "{objection}");
+    }
+
+    world.close("m2");
+    assert_eq!(world.converge(), "");
+    world.assert_plan("m3: runs reports, which must not share a machine with this server");
+    world.set_wanted("reports", Wanted::Stopped);
+    assert_eq!(world.converge(), "-reports +db@m3");
+}
+
+#[test]
+fn failover_skips_a_cordoned_candidate() {
+    let mut world = with_a_on_m1();
+    world.cordon("m2", "its fan is loud");
+    world.close("m1");
+    assert_eq!(world.converge(), "+a@m3");
 }
 
 #[test]
@@ -161,9 +196,9 @@ fn move_finishes_despite_earlier_failures() {
 fn failed_start_tries_other_machines_first() {
     let mut world = world_with(&["m1", "m2", "m3"]);
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2", "m3"]));
-    for machine in ["m1", "m2", "m3"] {
+    for name in ["m1", "m2", "m3"] {
         world.apply_plan();
-        assert_eq!(world.machine_of("a").as_deref(), Some(machine));
+        assert_eq!(world.machine_of("a").as_deref(), Some(name));
         world.not_started("a");
     }
     check(&mut world, &expect!["assign a to m1 (Crashed)\n"]);
@@ -320,6 +355,29 @@ fn in_maintenance_nothing_is_moved_and_stopped_servers_are_still_settled() {
     world.policy(|policy| policy.maintenance = None);
     world.apply_plan();
     assert_eq!(world.machine_of("a").as_deref(), Some("m2"));
+}
+
+#[test]
+fn maintenance_defers_failover_until_it_expires() {
+    // The old instance is proven dead by its grace period, or by an operator.
+    for (grace_ms, is_confirmed) in [(100, false), (3_600_000, true)] {
+        let mut world = world_with(&["m1", "m2"]);
+        world.server("a", |spec| spec.grace_ms = Some(grace_ms));
+        settle(&mut world, &["a"]);
+        world.policy(|policy| policy.maintenance = Some(Pause { why: "work".into(), until: Some(UnixMillis(5_000)) }));
+        world.close("m1");
+        world.apply_plan();
+        world.now = ms(1_000);
+        if is_confirmed {
+            assert_eq!(world.confirm_dead("m1"), Reply::Done);
+        }
+
+        world.clock(4_999);
+        world.apply_plan();
+        world.assert_plan("a waits: paused: work");
+        world.clock(1);
+        assert_eq!(world.converge(), "+a@m2");
+    }
 }
 
 #[test]
@@ -501,7 +559,6 @@ fn server_that_was_stopped_meanwhile_is_not_given_up() {
     let mut world = World::with_three_machines();
     world.server("web", |_| ());
     world.set_wanted("web", Wanted::Stopped);
-    let reply =
-        world.apply(Command::GiveUp { server: crate::world::server("web"), why: "crashes".into(), term: Term(1) });
+    let reply = world.apply(Command::GiveUp { server: server("web"), why: "crashes".into(), term: Term(1) });
     assert_matches!(reply, Reply::Refused(_));
 }
