@@ -49,21 +49,12 @@ async fn group_stops_starts_moves_and_fails_over_in_order() {
     lab.works(&["machine", "resume", "m2"]);
     lab.kill_machine(0);
     expect(&lab, "+db@m2 +web@m2").await;
-}
 
-#[tokio::test]
-async fn order_holds_across_machines() {
-    let lab = Lab::start(Plan { voters: 1, machines: 2, ..Plan::default() }).await;
-    apply(&lab, "db", 0.2, 0.0, "candidates = ['m1']");
-    apply(&lab, "web", 0.0, 0.2, "after = ['db']\ncandidates = ['m2']");
-    expect(&lab, "+db@m1 +web@m2").await;
-    lab.works(&["server", "restart", "db"]);
-    expect(&lab, "-web -db +db@m1 +web@m2").await;
     // The agent restarts a changed server on its own, so the dependent follows it.
-    apply(&lab, "db", 0.3, 0.0, "candidates = ['m1']");
+    apply(&lab, "db", 0.3, 0.0, "candidates = ['m1', 'm2']\ngrace = '200ms'");
     let read =
         async |lab: &Lab| fs::read_to_string(lab.dir().join("order")).ok().filter(|log| log.ends_with("+web@m2\n"));
-    assert!(lab.until_some("web restarts", read).await.contains("+db@m1"));
+    assert!(lab.until_some("web restarts", read).await.contains("+db@m2"));
 }
 
 #[tokio::test]

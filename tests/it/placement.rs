@@ -1,4 +1,6 @@
-//! Labels, anti-affinity, start slots, priorities and standby checks, with real agents and servers.
+//! Standby and preference checks, retries and preemption, with real agents and servers.
+//!
+//! The tests of `leaseward-failover` check the rules of placement themselves.
 
 use std::fs;
 
@@ -6,9 +8,10 @@ use leaseward_tests::{Lab, Plan, eventually};
 
 use crate::scenario::Scenario;
 
-async fn lab(settings: [&str; 3]) -> Option<Lab> {
+/// Starts one machine for each of these settings.
+async fn lab<const MACHINES: usize>(settings: [&str; MACHINES]) -> Option<Lab> {
     let plan = Plan { voters: 1, machine_settings: settings.map(str::to_owned).into(), ..Plan::default() };
-    Some(Scenario::planned(plan).await?.lab)
+    Some(Scenario::with_machines(MACHINES, plan).await?.lab)
 }
 
 /// Applies a server that records each of its starts.
@@ -30,67 +33,8 @@ async fn until_explained(lab: &Lab, name: &str, reason: &str) {
 }
 
 #[tokio::test]
-async fn labels_and_anti_affinity_hold_at_start_move_and_failover() {
-    let san = "labels = { disk = 'san' }";
-    let Some(mut lab) = lab(["labels = { disk = 'local' }", san, san]).await else { return };
-    let keys = format!("{san}\ncandidates = ['m1', 'm2', 'm3']");
-    apply(&lab, "db", &keys);
-    until_started(&lab, "db@m2").await;
-    apply(&lab, "reports", &format!("{keys}\nanti_affinity = ['db']"));
-    until_started(&lab, "db@m2 reports@m3").await;
-    for (target, reason) in [("m1", "disk"), ("m3", "reports")] {
-        let (code, _, error) = lab.run(&["server", "move", "db", "--to", target]);
-        assert!(code != Some(0) && error.contains(reason), "{error}");
-    }
-    lab.kill_machine(1);
-    let db = async || lab.get::<serde_json::Value>("/v1/servers/db").await;
-    eventually("db is lost", async || {
-        db().await.is_some_and(|db| db["phase"] != "running" && db["phase"] != "starting")
-    })
-    .await;
-    until_explained(&lab, "db", "reports").await;
-    until_started(&lab, "db@m2 reports@m3").await;
-    lab.works(&["server", "stop", "reports"]);
-    until_started(&lab, "db@m2 reports@m3 db@m3").await;
-}
-
-#[tokio::test]
-async fn start_slot_goes_to_the_highest_priority() {
-    let Some(lab) = lab(["start_slots = 1", "", ""]).await else { return };
-    for (name, priority) in [("a", 0), ("b", 1), ("c", 9), ("d", 5)] {
-        let check = format!("check = {{ type = 'command', command = ['test', '-e', '{name}.ready'] }}");
-        apply(&lab, name, &format!("candidates = ['m1']\npriority = {priority}\n{check}"));
-        until_started(&lab, "a@m1").await;
-    }
-    for (ready, starts) in [("a", "a@m1 c@m1"), ("c", "a@m1 c@m1 d@m1"), ("d", "a@m1 c@m1 d@m1 b@m1")] {
-        until_explained(&lab, "b", "start slots").await;
-        fs::write(lab.dir().join(format!("{ready}.ready")), "").expect("written");
-        until_started(&lab, starts).await;
-    }
-}
-
-#[tokio::test]
-async fn cluster_is_degraded_while_the_only_standby_is_drained() {
-    let Some(lab) = lab(["", "", ""]).await else { return };
-    apply(&lab, "web", "candidates = ['m1', 'm2']\nhooks.fence.command = ['/bin/true']");
-    lab.works(&["wait", "server/web=running"]);
-    lab.works(&["wait", "cluster=healthy"]);
-    let prediction = lab.works(&["whatif", "machine", "m1", "down"]);
-    assert!(
-        prediction.contains("web moves from m1 to m2") && prediction.contains("assumed to succeed"),
-        "{prediction}"
-    );
-
-    lab.works(&["machine", "drain", "m2", "-m", "firmware"]);
-    let (code, status, _) = lab.run(&["status"]);
-    assert!(code == Some(1) && status.contains("so it cannot fail over: m2: cordoned: firmware"), "{status}");
-    lab.works(&["machine", "resume", "m2"]);
-    lab.works(&["wait", "cluster=healthy"]);
-}
-
-#[tokio::test]
 async fn standby_check_gates_placement_and_moves() {
-    let Some(lab) = lab(["", "", ""]).await else { return };
+    let Some(lab) = lab(["", ""]).await else { return };
     let set = |machine: &str, script: &str| {
         fs::write(lab.dir().join("next"), script).expect("written");
         fs::rename(lab.dir().join("next"), lab.dir().join(format!("{machine}.sh"))).expect("renamed");
@@ -112,6 +56,15 @@ async fn standby_check_gates_placement_and_moves() {
     assert!(code != Some(0) && error.contains("no data for web"), "{error}");
     set("m1", "true");
     eventually("the warning ends", async || !warns()).await;
+
+    // A drained standby is no standby either.
+    lab.works(&["wait", "cluster=healthy"]);
+    lab.works(&["machine", "drain", "m1", "-m", "firmware"]);
+    let (code, status, _) = lab.run(&["status"]);
+    assert!(code == Some(1) && status.contains("so it cannot fail over: m1: cordoned: firmware"), "{status}");
+    lab.works(&["machine", "resume", "m1"]);
+    lab.works(&["wait", "cluster=healthy"]);
+
     lab.works(&["server", "move", "web", "--to", "m1"]);
     set("m2", "sleep 600");
     apply(&lab, "web", &keys("100ms"));
@@ -121,7 +74,7 @@ async fn standby_check_gates_placement_and_moves() {
 
 #[tokio::test]
 async fn preference_check_moves_a_server_but_never_stops_it() {
-    let Some(lab) = lab(["", "", ""]).await else { return };
+    let Some(lab) = lab(["", ""]).await else { return };
     let keys = format!(
         "candidates = ['m1', 'm2']\nenv.DIR = {:?}\n[preference_check]\ninterval = '100ms'\ntimeout = '20s'\n\
          command = ['/bin/sh', '-c', 'test -e $DIR/$LEASEWARD_MACHINE.works']",
@@ -138,7 +91,7 @@ async fn preference_check_moves_a_server_but_never_stops_it() {
 
 #[tokio::test]
 async fn server_that_failed_everywhere_runs_after_the_repair() {
-    let Some(lab) = lab(["", "", ""]).await else { return };
+    let Some(lab) = lab(["", ""]).await else { return };
     let file = lab.dir().join("db.toml");
     let spec =
         "command = ['sh', '-c', 'test -e disk && exec sleep 600']\ncandidates = ['m1', 'm2']\nrestart.in_place = 0";
@@ -152,7 +105,10 @@ async fn server_that_failed_everywhere_runs_after_the_repair() {
 
 #[tokio::test]
 async fn apply_shows_and_makes_moves_and_preemptions() {
-    let Some(lab) = lab(["", "", ""]).await else { return };
+    let Some(lab) = lab(["start_slots = 77\nlabels = { disk = 'san' }", "", ""]).await else { return };
+    let m1: serde_json::Value = lab.get("/v1/machines/m1").await.expect("it is known");
+    assert!(m1["start_slots"] == 77 && m1["labels"]["disk"] == "san", "{m1}");
+
     let applies = |name: &str, keys: &str, expected: &str| {
         let file = lab.dir().join(format!("{name}.toml"));
         fs::write(&file, format!("command = ['sleep', '600']\n{keys}")).expect("written");

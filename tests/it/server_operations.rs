@@ -5,11 +5,10 @@
 use std::process::Output;
 use std::time::Duration;
 
-use leaseward_tests::Plan;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::scenario::{NAME, Scenario, machine_of};
+use crate::scenario::{NAME, Scenario, machine_of, one_voter};
 
 fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
@@ -33,16 +32,24 @@ impl Scenario {
 
 const EVERYWHERE: &str = "candidates = [\"m1\", \"m2\", \"m3\"]";
 
-/// No voter fails in these tests.
-fn one_voter() -> Plan {
-    Plan { voters: 1, ..Plan::default() }
-}
-
 #[tokio::test]
-async fn operator_restarts_a_server_and_drains_its_machine() {
-    let Some(scenario) = Scenario::start_on(one_voter(), &[], EVERYWHERE).await else { return };
+async fn operator_restarts_drains_and_moves() {
+    let settings = format!(
+        "{EVERYWHERE}\nhooks.pre_start.command = [\"/bin/sh\", \"-c\", \"test $LEASEWARD_MACHINE != m3 || exit 1\"]\n\
+         [restart]\nin_place = 0"
+    );
+    let Some(scenario) = Scenario::start_on(one_voter(), &[], &settings).await else { return };
     restart_starts_a_new_instance_under_a_new_token_on_the_same_machine(&scenario).await;
     a_drained_machine_is_empty_and_serves_again_when_it_is_back(&scenario).await;
+    failed_move_returns_the_server_to_its_origin(&scenario).await;
+}
+
+async fn failed_move_returns_the_server_to_its_origin(scenario: &Scenario) {
+    assert_ne!(scenario.operate(&["server", "move", NAME, "--to", "m3"]), 0, "its `pre_start` hook fails there");
+    scenario.on(0).await;
+    assert_eq!(scenario.operate(&["server", "move", NAME, "--to", "m2"]), 0);
+    scenario.on(1).await;
+    scenario.stamps.exclusive();
 }
 
 async fn a_drained_machine_is_empty_and_serves_again_when_it_is_back(scenario: &Scenario) {
@@ -80,22 +87,6 @@ async fn restart_starts_a_new_instance_under_a_new_token_on_the_same_machine(sce
 }
 
 #[tokio::test]
-async fn failed_move_returns_the_server_to_its_origin() {
-    let Some(scenario) = Scenario::planned(one_voter()).await else { return };
-    let settings = format!(
-        "{EVERYWHERE}\nhooks.pre_start.command = [\"/bin/sh\", \"-c\", \"test $LEASEWARD_MACHINE != m2 || exit 1\"]\n\
-         [restart]\nin_place = 0"
-    );
-    scenario.apply(&[], &settings);
-    scenario.on(0).await;
-    assert_ne!(scenario.operate(&["server", "move", NAME, "--to", "m2"]), 0, "the operation fails");
-    scenario.on(0).await;
-    assert_eq!(scenario.operate(&["server", "move", NAME, "--to", "m3"]), 0);
-    scenario.on(2).await;
-    scenario.stamps.exclusive();
-}
-
-#[tokio::test]
 async fn leftovers_of_an_earlier_run_revert_a_move() {
     let Some(scenario) = Scenario::planned(one_voter()).await else { return };
     let settings = format!(
@@ -119,29 +110,7 @@ async fn leftovers_of_an_earlier_run_revert_a_move() {
 }
 
 #[tokio::test]
-async fn maintenance_defers_failover_until_it_expires() {
-    let Some(mut scenario) = Scenario::start_on(one_voter(), &[], EVERYWHERE).await else { return };
-    scenario.on(0).await;
-    let old = scenario.newest().await;
-    assert_eq!(scenario.operate(&["maintenance", "on", "-m", "new switches", "--for", "1h"]), 0);
-    scenario.lab.kill_machine(0);
-    scenario.phase("fencing").await;
-    let waiting = async |_: &_| {
-        let explained: Value = scenario.lab.get(&format!("/v1/explain/server/{NAME}")).await?;
-        explained["because"].to_string().contains("the server is paused until").then_some(())
-    };
-    scenario.lab.until_some("the reason for the wait is shown", waiting).await;
-
-    let (duration, begun) = (Duration::from_secs(2), Instant::now());
-    assert_eq!(scenario.operate(&["maintenance", "on", "-m", "nearly done", "--for", "2s"]), 0);
-    let new = scenario.next_instance(old.token).await;
-    assert!(begun.elapsed() >= duration, "it was placed {:?} after maintenance was shortened", begun.elapsed());
-    assert!(new.token > old.token);
-    assert_eq!(scenario.stamps.exclusive().len(), 2);
-}
-
-#[tokio::test]
-async fn confirm_dead_ends_the_wait_for_a_proof() {
+async fn failover_waits_for_confirm_dead_and_for_the_end_of_maintenance() {
     // A grace period of an hour, which the test must not have to wait for.
     let Some(mut scenario) = Scenario::start_on(one_voter(), &[], &format!("{EVERYWHERE}\ngrace = \"1h\"")).await
     else {
@@ -152,12 +121,23 @@ async fn confirm_dead_ends_the_wait_for_a_proof() {
     let ahead = scenario.cli_json(&["whatif", "machine", "m1", "down"]);
     assert_eq!(ahead["servers"][0]["to"], "m2", "{ahead}");
     assert_ne!(scenario.operate(&["machine", "confirm-dead", "m1", "--confirm", "m1"]), 0, "it is connected");
+    assert_eq!(scenario.operate(&["maintenance", "on", "-m", "new switches", "--for", "1h"]), 0);
     scenario.lab.kill_machine(0);
     scenario.phase("fencing").await;
+    let waiting = async |_: &_| {
+        let explained: Value = scenario.lab.get(&format!("/v1/explain/server/{NAME}")).await?;
+        explained["because"].to_string().contains("the server is paused until").then_some(())
+    };
+    scenario.lab.until_some("the reason for the wait is shown", waiting).await;
+
     assert_ne!(scenario.operate(&["machine", "confirm-dead", "m1", "--confirm", "m2"]), 0, "another name was typed");
     assert_eq!(scenario.server().await["phase"], "fencing");
     assert_eq!(scenario.operate(&["machine", "confirm-dead", "m1", "--confirm", "m1"]), 0);
+
+    let (duration, begun) = (Duration::from_secs(2), Instant::now());
+    assert_eq!(scenario.operate(&["maintenance", "on", "-m", "nearly done", "--for", "2s"]), 0);
     scenario.next_instance(old.token).await;
+    assert!(begun.elapsed() >= duration, "it was placed {:?} after maintenance was shortened", begun.elapsed());
     scenario.on(1).await;
     assert_eq!(scenario.stamps.exclusive().len(), 2);
 }
@@ -206,6 +186,11 @@ async fn fence_hook_proves_a_death_that_nothing_else_can() {
     scenario
         .apply(&[], &format!("{EVERYWHERE}\ngrace = \"1h\"\nhooks.fence.command = [{:?}]", hook.display().to_string()));
     scenario.on(0).await;
+    let prediction = scenario.lab.works(&["whatif", "machine", "m1", "down"]);
+    assert!(
+        prediction.contains("pay moves from m1 to m2") && prediction.contains("assumed to succeed"),
+        "{prediction}"
+    );
     let old = scenario.newest().await;
     scenario.lab.kill_machine(0);
     let hook_output =

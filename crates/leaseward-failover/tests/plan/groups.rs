@@ -62,6 +62,29 @@ fn dependents_follow_a_stop_a_restart_and_a_crash() {
 }
 
 #[test]
+fn order_holds_across_machines() {
+    let mut world = World::with_three_machines();
+    world.server("db", |spec| spec.candidates = machines(&["m1"]));
+    world.server("web", |spec| {
+        relate(spec, &["db"], None);
+        spec.candidates = machines(&["m2"]);
+    });
+    assert_eq!(world.converge(), "+db@m1 +web@m2");
+
+    // An agent fetches its orders only when their revision changes, so the other machine's progress must change it.
+    let orders_revision = |world: &World, name: &str| world.state.machine(&machine(name)).unwrap().orders_revision;
+    let mut seen = ["m1", "m2"].map(|name| orders_revision(&world, name));
+    world.restart("db");
+    for (step, index, name) in [("-web", 1, "m2"), ("-db", 0, "m1"), ("+db@m1", 0, "m1"), ("+web@m2", 1, "m2")] {
+        world.apply_plan();
+        assert!(orders_revision(&world, name) > seen[index], "{step}");
+        seen = ["m1", "m2"].map(|name| orders_revision(&world, name));
+        assert_eq!(world.execute_orders(|| true), [step]);
+    }
+    assert_eq!(world.converge(), "");
+}
+
+#[test]
 fn dependent_on_another_machine_does_not_delay_leaving_a_dead_link() {
     let mut world = World::with_three_machines();
     world.server("db", |spec| add_address(spec, "10.1.0.50"));

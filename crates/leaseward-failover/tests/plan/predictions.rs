@@ -54,6 +54,18 @@ fn fence_hook_takes_its_timeout_until_it_has_run() {
 }
 
 #[test]
+fn fence_hook_counts_if_the_grace_period_is_longer() {
+    let world = &mut World::with_three_machines();
+    world.server("web", |spec| {
+        add_hook(spec);
+        spec.grace_ms = Some(3_600_000);
+    });
+    assert_eq!(world.converge(), "+web@m1");
+    let lost = lose(world, "m1").remove(0);
+    assert_eq!((lost.to, lost.fence_hook), (Some(machine("m2")), Some(Estimate { ms: 60_000, is_limit: true })));
+}
+
+#[test]
 fn disk_without_a_hook_or_a_watchdog_waits_for_proof() {
     let world = with_disk(World::with_three_machines(), |spec| spec.grace_ms = Some(1_000));
     let db = lose(&world, "m1").remove(0);

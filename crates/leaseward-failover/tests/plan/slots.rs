@@ -65,6 +65,22 @@ fn start_slots_limit_concurrent_starts() {
 }
 
 #[test]
+fn start_slot_goes_to_the_highest_priority() {
+    let mut world = world_with(&[]);
+    world.machine_with("m1", |profile| profile.start_slots = 1);
+    for (name, priority) in [("a", 0), ("b", 1), ("c", 9), ("d", 5)] {
+        world.server(name, |spec| spec.priority = priority);
+        world.apply_plan();
+    }
+    for started in ["+a@m1", "+c@m1", "+d@m1"] {
+        world.assert_plan("b waits: m1: all start slots are in use (limit 1)");
+        assert_eq!(world.execute_orders(|| true), [started]);
+        world.apply_plan();
+    }
+    assert_eq!(world.converge(), "+b@m1");
+}
+
+#[test]
 fn a_server_that_failed_waits_for_a_busy_machine_rather_than_fail_again() {
     let mut world = world_with(&[]);
     world.machine_with("m2", |profile| profile.start_slots = 1);
