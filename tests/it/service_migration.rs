@@ -87,6 +87,8 @@ impl Fixture {
     async fn active_on(&self, server: &str, after: u64) -> u64 {
         let status = format!("active on {server}");
         let token = async |_: &Lab| {
+            // A look at the stamps is much cheaper than a command.
+            self.stamps.tail().filter(|(newest, _)| *newest > after)?;
             let service: serde_json::Value = serde_json::from_str(&self.run("service get queue -o json").ok()?).ok()?;
             let token = service["token"].as_str()?.parse().ok()?;
             (service["status"] == status && token > after && self.stamps.tail()?.0 == token).then_some(token)
@@ -134,25 +136,14 @@ async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts(base:
 }
 
 #[tokio::test]
-async fn policy_decides_whether_a_stop_or_a_dead_machine_moves_the_service() {
-    let mut fixture = Fixture::start(10, "exactly-once").await;
+async fn failed_check_activate_or_machine_moves_the_service_but_a_stop_does_not() {
+    let mut fixture = Fixture::start(10, "failure-recovery").await;
+    let token = fixture.active_on("a", 0).await;
     fixture.works("server stop a");
-    let mut token = fixture.active_on("b", 0).await;
+    fixture.until("service ls", "a is not running, and the policy").await;
     fixture.works("server start a");
-    for policy in ["manual", "failure-recovery"] {
-        fixture.apply(&format!("candidates = ['a', 'b']\npolicy = '{policy}'"));
-        fixture.works("server stop b");
-        fixture.until("service ls", "b is not running, and the policy").await;
-        fixture.works("server start b");
-        token = fixture.active_on("b", token).await;
-    }
-    fixture.lab.kill_machine(1);
     fixture.active_on("a", token).await;
-}
 
-#[tokio::test]
-async fn failed_check_or_activate_is_deactivated_and_moves_the_service() {
-    let fixture = Fixture::start(10, "failure-recovery").await;
     let hosts = fixture.host_tokens();
     fixture.write("check-a", "echo stalled; exit 1");
     let token = fixture.active_on("b", 0).await;
@@ -160,11 +151,17 @@ async fn failed_check_or_activate_is_deactivated_and_moves_the_service() {
     fixture.write("activate-a", "sleep 0.1; exit 3");
     let error = fixture.run("service move queue --to a").unwrap_err();
     assert!(error.contains("LW0380") && error.contains("activate failed: sh: exit 3"), "{error}");
-    fixture.active_on("b", token).await;
+    let token = fixture.active_on("b", token).await;
 
     fixture.write("typo.toml", "candidates = ['a']\nactivate = ['/missing']\ndeactivate = ['/missing']");
     assert!(fixture.run("service apply -f typo.toml").unwrap_err().contains("cannot run activate"));
     assert_eq!(fixture.host_tokens(), hosts);
+    fixture.works("service rm typo");
+
+    fixture.write("check-a", "");
+    fixture.write("activate-a", "");
+    fixture.lab.kill_machine(1);
+    fixture.active_on("a", token).await;
 }
 
 #[tokio::test]

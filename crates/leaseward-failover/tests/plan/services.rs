@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_failover::plan::service::ServicePlanner;
+use leaseward_failover::plan::service::{ServicePlanner, next_host};
 use leaseward_state::audit::Principal;
 use leaseward_state::command::Acquire;
 use leaseward_state::order::Action;
@@ -114,6 +114,19 @@ fn host_stops_after_its_service_and_only_exactly_once_moves() {
 }
 
 #[test]
+fn service_that_waits_for_its_stopped_host_names_the_policy() {
+    for (policy, reason) in [(Manual, "is manual"), (FailureRecovery, "moves the service only after a failure")] {
+        let mut fixture = Fixture::active(policy);
+        fixture.world.set_wanted("a", Wanted::Stopped);
+        assert!(fixture.report(Deactivated));
+        fixture.world.converge();
+        let state = &fixture.world.state;
+        let next = next_host(state, &queue(), state.service(&queue()).unwrap());
+        assert_eq!(next, Err(format!("a is not running, and the policy {reason}")));
+    }
+}
+
+#[test]
 fn service_leaves_a_lost_host_only_after_its_grace() {
     for (policy, next) in [(ExactlyOnce, "b"), (FailureRecovery, "b"), (Manual, "")] {
         let mut fixture = Fixture::active(policy);
@@ -136,6 +149,17 @@ fn failed_service_tries_the_other_candidate_and_then_backs_off() {
             assert!(fixture.report(Claim) && fixture.report(Activated));
         }
     }
+}
+
+#[test]
+fn service_of_a_lost_host_returns_to_a_candidate_where_it_failed() {
+    let mut fixture = Fixture::active(FailureRecovery);
+    assert!(fixture.report(Unhealthy("sick".into())) && fixture.report(Deactivated));
+    assert_eq!(fixture.host_after(0), "b");
+    assert!(fixture.report(Claim) && fixture.report(Activated));
+    fixture.world.close("m2");
+    assert_eq!(fixture.host_after(100), "", "a second failure in a row backs off");
+    assert_eq!(fixture.host_after(1_000), "a");
 }
 
 #[test]
