@@ -119,14 +119,10 @@ async fn stale_pid_file_names_no_process_of_a_later_run() {
     site.until("leaseward timer run a").await;
 }
 
-#[tokio::test]
-async fn bad_specs_are_refused_with_the_cause() {
-    let site = site().await;
+/// Tries one spec for each layer that can refuse it.
+fn bad_specs_are_refused_with_the_cause(site: &Site) {
     for (spec, cause) in [
         ("", "exactly one of `cron` and `every`"),
-        ("every = '1s'\ncron = '* * * * *'", "exactly one"),
-        ("every = '0s'", "at least 100ms"),
-        ("every = '1s'\ntime_zone = 'UTC'", "only to `cron`"),
         ("every = '1s'\n\nretrys = 1", "line 3"),
         ("every = '1s'\nrequires_fence = 'F0'", "needs `grace`"),
         ("every = '1s'\nname = 'a b'", "not a valid name"),
@@ -143,8 +139,13 @@ async fn bad_specs_are_refused_with_the_cause() {
 }
 
 #[tokio::test]
-async fn specs_come_from_standard_input_and_doubtful_ones_get_warnings() {
+async fn apply_refuses_bad_specs_reads_standard_input_and_warns() {
     let site = site().await;
+    bad_specs_are_refused_with_the_cause(&site);
+    specs_come_from_standard_input_and_doubtful_ones_get_warnings(&site).await;
+}
+
+async fn specs_come_from_standard_input_and_doubtful_ones_get_warnings(site: &Site) {
     for (kind, keys, misplaced) in [
         ("timer", "cron = '5/15 3 */2 * 1'\nrandom_delay = '1h'\ncommand = ['true']", "user"),
         ("server", "command = ['true']", "cwd"),

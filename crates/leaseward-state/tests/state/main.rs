@@ -24,4 +24,5 @@ mod set_defaults;
 mod shares;
 mod stored_replies;
 mod template_inputs;
+mod timer_specs;
 mod walk;
