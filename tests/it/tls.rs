@@ -110,16 +110,3 @@ async fn a_lost_disk_is_replaced_and_removal_revokes() {
     site.works("leaseward node rm n3; leaseward cert ls | grep '^n3 .* revoked'");
     site.until("grep 'no longer a cluster member' log/n3").await;
 }
-
-#[tokio::test]
-async fn a_restore_with_the_exported_ca_keeps_the_members() {
-    let mut site = Site::new();
-    site.init("").await;
-    site.join("m1", "member").await;
-    site.works("leaseward backup create b.lwb; leaseward cert export-ca ca.pem --config n1.toml");
-    site.kill("n1");
-    site.works("rm -r n1; leaseward backup restore b.lwb --to n1");
-    site.init("--ca-cert ca.pem").await;
-    site.works("leaseward config put app a --text restored");
-    site.until("grep restored m1/agent/config/app/a").await;
-}

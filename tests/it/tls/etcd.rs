@@ -60,20 +60,3 @@ async fn tls_12_can_be_allowed_on_the_etcd_port_alone() {
     site.works(&format!("{curl} --cert app.pem {PUT} https://127.0.0.9:{port}/v3/kv/put"));
     site.fails(&format!("{curl} https://{}/readyz", site.api("n1")), "alert");
 }
-
-#[tokio::test]
-async fn read_only_role_works_over_http_and_for_templates() {
-    let mut site = Site::new();
-    site.init("").await;
-    site.works("leaseward kv put app/a 1; leaseward cert ca --to ca.pem");
-    site.works("leaseward token create reader --role keys-read:app/ --role publisher:web --to reader.token");
-    let reader = format!("leaseward --addr {} --ca-file ca.pem --token-file reader.token", site.api("n1"));
-    assert_eq!(site.works(&format!("{reader} kv get app/a")), "1");
-    for command in ["kv put app/a 2", "kv rm app/a", "kv get other"] {
-        site.fails(&format!("{reader} {command}"), "LW0403");
-    }
-
-    site.works("leaseward config put web plain --text x; leaseward config policy web 'keys=[\"app/\"]' templates=true");
-    site.works(&format!("{reader} config put web t.tmpl --text '{{{{ keys[\"app/a\"] }}}}'"));
-    site.until("grep -x 1 n1/agent/config/web/t").await;
-}

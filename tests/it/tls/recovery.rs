@@ -243,10 +243,11 @@ async fn steps_printed_by_a_recovery_into_another_directory_work() {
 }
 
 #[tokio::test]
-async fn init_refuses_an_unfinished_restore_and_the_wrong_ca() {
+async fn init_needs_a_finished_restore_and_the_right_ca_and_keeps_the_members() {
     let mut site = Site::new();
     site.init("").await;
     site.works("leaseward cert export-ca stale.pem --config n1.toml; leaseward cert rotate-ca");
+    site.join("m1", "member").await;
     site.works("leaseward cert export-ca ca.pem --config n1.toml");
     site.works("leaseward kv put answer 42; leaseward backup create b.lwb");
     site.kill("n1");
@@ -266,6 +267,8 @@ async fn init_refuses_an_unfinished_restore_and_the_wrong_ca() {
     site.fails(&format!("{init} --ca-cert stale.pem"), "does not use this CA");
     site.start("n1");
     site.until("leaseward kv get answer | grep -x 42").await;
+    site.works("leaseward config put app a --text restored");
+    site.until("grep restored m1/agent/config/app/a").await;
 }
 
 #[tokio::test]

@@ -135,4 +135,14 @@ async fn templates_read_keys_only_with_the_right_of_their_publisher() {
     site.works("leaseward kv put app/a later; grep -x 'next 2' m1/agent/config/lb/a");
     site.works("leaseward config rollback lb --to 1");
     site.until("grep -x 'later 2' m1/agent/config/lb/a").await;
+
+    // A role that only reads keys is enough for a template, and changes none.
+    site.works("leaseward token create reader --role keys-read:app/ --role publisher:lb --to reader.token");
+    let reader = "leaseward --token-file reader.token";
+    assert_eq!(site.works(&format!("{reader} kv get app/a")), "later");
+    for command in ["kv put app/a 2", "kv rm app/a", "kv get other"] {
+        site.fails(&format!("{reader} {command}"), "LW0403");
+    }
+    site.works(&format!("{reader} config put lb t.tmpl --text '{{{{ keys[\"app/a\"] }}}}'"));
+    site.until("grep -x later m1/agent/config/lb/t").await;
 }
