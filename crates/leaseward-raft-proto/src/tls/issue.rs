@@ -39,7 +39,8 @@ impl Key {
     /// # Errors
     /// If the system has no randomness.
     pub fn generate() -> Result<Self, TlsError> {
-        Ok(Self(KeyPair::generate()?))
+        // rcgen's default is P-384, which makes a handshake several times as costly.
+        Ok(Self(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?))
     }
 
     pub(super) fn from_pem(text: &[u8]) -> Result<Self, TlsError> {
@@ -235,4 +236,14 @@ fn ca_params(name: DistinguishedName) -> CertificateParams {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_keys_are_p256() {
+        assert_eq!(Key::generate().expect("a key").0.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
 }
