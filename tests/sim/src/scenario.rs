@@ -9,6 +9,7 @@ mod divergence;
 mod elections;
 mod endurance;
 mod fencing;
+mod forwarding;
 mod inputs;
 mod keys;
 mod liveness;

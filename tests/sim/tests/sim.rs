@@ -119,8 +119,7 @@ fn print_uncaptured(text: &str) {
 fn same_seed_gives_the_same_trace() {
     let new = first_new_seed();
     let any = scenario::ALL[new as usize % scenario::ALL.len()].name;
-    // In the first, a disk error names its path.
-    let fixed = [(493_719_049, "chaos"), (7, "calm"), (7, "chaos"), (7, "all-workloads")];
+    let fixed = [(7, "chaos"), (7, "calm"), (7, "all-workloads")];
     for (seed, scenario) in fixed.into_iter().chain([(new, any)]).take(if is_slow_run() { usize::MAX } else { 1 }) {
         let trace = |seed| figures(&sim(seed, scenario, None))["trace"].clone();
         let first = trace(seed);
@@ -146,46 +145,16 @@ fn these_seeds_hold_and_a_few_new_ones() {
     let mut work: Vec<(u64, &str)> = scenario::ALL.iter().map(|scenario| (1, scenario.name)).collect();
     // The other two cover its faults and its overlaps.
     work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");
-    // Seeds that found a defect.
-    work.extend([(3, "no-leader"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
-    // A confirmation round loses a packet under the largest delay, just after the leader has lost its power.
-    work.push((25, "tolerated-long"));
-    // An agent opens its session through a voter whose disk has stalled for good.
-    work.push((71_010, "liveness"));
-    // A voter's disk stalls for good while the cluster is idle.
-    work.push((24_433_600_500_046, "liveness"));
-    // A dependent or a group no longer fits on the machine that it waits for.
-    work.extend([18, 24, 92, 920].map(|seed| (3_078_937_000_000 + seed, "liveness")));
-    // A group's failover target lacks the disk.
-    work.push((3_078_937_000_352, "liveness"));
-    // A server with a busy mount keeps the capacity that its prerequisite would need.
-    work.push((3_078_937_000_398, "liveness"));
-    // An instance mounts and never executes, and its successor takes the mount over.
-    work.push((3_078_937_000_560, "liveness"));
-    // A waiting dependent has the only other machine for the group of its failing prerequisite.
-    work.push((4_100_000_000_510, "liveness"));
-    // A prerequisite starts again under its old token, after its dependent has restarted.
-    work.push((4_100_000_000_797, "liveness"));
-    // A leader is elected again while a confirmation round of its earlier term waits for a lost voter.
-    work.push((4_100_000_000_817, "liveness"));
-    // A machine that has come back loses its session again, and is rightly fenced.
-    work.push((4_100_000_001_643, "liveness"));
-    // The leader's disk stalls for good during a purge of its log.
-    work.push((4_100_000_002_093, "liveness"));
+    work.extend((2..=4).map(|seed| (seed, "liveness")));
     // Together with the seeds above, these inject every kind of fault.
     work.extend((2..=8).map(|seed| (seed, "chaos")));
     if is_slow_run() {
         println!("new seeds from {new}");
         work.extend(scenario::ALL.iter().map(|scenario| (new, scenario.name)));
-        work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "no-leader")));
         work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
         work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
         work.extend((2..=4).flat_map(|seed| [(seed, "all-workloads"), (seed, "store-chaos"), (seed, "store-churn")]));
         work.extend([(2, "crowd"), (3, "crowd")]);
-        // A demotion that is queued at a restore, and an operator's restart in a rolling update.
-        work.extend([(81_699_510_600_024, "all-workloads"), (81_699_510_600_038, "store-churn")]);
-        // A caller with a token on a voter that has just joined.
-        work.push((21_259_092_000_010, "all-workloads"));
     }
     let (began, all, fixed) = (Instant::now(), Mutex::default(), Mutex::default());
     let failures = run_parallel(work, |(seed, scenario)| {

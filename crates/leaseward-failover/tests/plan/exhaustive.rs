@@ -1,6 +1,7 @@
 //! Compares the planner with an exhaustive search: after the loss of a machine, every server runs if that is possible.
 
 use leaseward_failover::missing_standbys;
+use leaseward_failover::placement::{Load, choose};
 use leaseward_failover::predict::predict_deaths;
 use leaseward_state::server::Server;
 use leaseward_state::{MachineName, ServerName, State};
@@ -196,6 +197,31 @@ fn group_that_no_longer_fits_keeps_no_capacity_for_any_member() {
     world.converge();
     world.add("other", 0, 2, &["m2"]);
     assert_eq!(["db", "other", "api"].map(|name| world.machine_of(name).is_some()), [true, true, false]);
+}
+
+#[test]
+fn dependent_keeps_no_place_if_its_prerequisite_fits_its_next_machine_only_without_its_group() {
+    let world = &mut World::sized([2, 4, 2]);
+    world.add("db", 0, 1, &["m3", "m2", "m1"]);
+    world.server("web", |spec| relate(spec, &[], Some("db")));
+    world.add("rival", 0, 1, &["m2"]);
+    add_dependent(world, "batch", 1, &["m1", "m2"]);
+    let placed = |world: &World| ["db", "web", "batch"].map(|name| world.machine_of(name));
+    assert_eq!(placed(world), ["m3", "m3", "m1"].map(|it| Some(it.to_owned())));
+
+    // The group stops for a move to m2, and `batch` waits for it on m1.
+    world.move_to("db", "m2");
+    world.apply_plan();
+    ["batch", "web", "db"].into_iter().for_each(|name| world.dead(name, None));
+    assert_eq!(placed(world), [None, None, None]);
+
+    // Now m2 could take `db` but not `web`, and only m1 is left for both.
+    world.separate("rival", "web");
+    world.close("m3");
+    let (state, db) = (&world.state, server("db"));
+    assert_eq!(choose(state, &Load::of(state), &db, state.server(&db).expect("it exists")).fit, machines(&["m1"]));
+    world.converge();
+    assert_eq!(placed(world), ["m1", "m1", "m2"].map(|it| Some(it.to_owned())));
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod crash;
 mod damage;
 mod data_dir;
 mod snapshots;
+mod stalls;
 mod store;
 mod suite;
 mod writer;

@@ -8,9 +8,9 @@ use leaseward::SetName;
 use leaseward::client::Client;
 use leaseward_raft::Replica;
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{Outcome, RpcRequest, RpcResponse};
-use leaseward_state::Command;
+use leaseward_raft::net::wire::{Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
 use leaseward_state::propose::Propose;
+use leaseward_state::{Command, Revision, SessionId};
 use tokio::time::sleep;
 
 use crate::checker::Checker;
@@ -31,6 +31,8 @@ pub enum OperatorRequest {
     Burst(usize, Command, usize),
     /// A linearizable read of a set through this voter.
     ReadAt(usize),
+    /// A renewal that is sent once, to one voter. Its success is counted.
+    RenewAt(usize, SessionId),
 }
 
 pub(super) fn operator(
@@ -56,6 +58,9 @@ pub(super) fn operator(
                         }
                     }
                     Some(OperatorRequest::ReadAt(voter)) => drop(tokio::spawn(read_at(voter, checker.clone()))),
+                    Some(OperatorRequest::RenewAt(voter, session)) => {
+                        drop(tokio::spawn(renew_at(voter, session, checker.clone())));
+                    }
                     Some(OperatorRequest::Rpc(request)) => drop(client.ask(&request, Duration::from_secs(5)).await),
                     None => sleep(Duration::from_millis(20)).await,
                 }
@@ -83,6 +88,17 @@ async fn read_at(voter: usize, checker: Checker) {
     let set = SetName::new("of-nobody").expect("a name");
     if client.ask_once(&RpcRequest::Set { set, known: None }, Duration::from_secs(32)).await.is_ok() {
         checker.count("answers to who reads through one voter");
+    }
+}
+
+/// Sends a renewal to one voter, with a generous timeout.
+async fn renew_at(voter: usize, session: SessionId, checker: Checker) {
+    let client = Client::new(vec![address(voter).to_string()], Transport::PlainAnywhere);
+    let request = RpcRequest::Renew(vec![Renewal { session, known: Revision(0) }]);
+    if let Ok(RpcResponse::Renewed(Some(renewed))) = client.ask_once(&request, Duration::from_secs(32)).await
+        && matches!(renewed[..], [Renewed::Alive { .. }])
+    {
+        checker.count("renewals through one voter");
     }
 }
 

@@ -51,6 +51,9 @@ pub(super) const STALLED_FENCER: Scenario = Scenario {
     detects: &[Mutant::Lease(Rule::Successor)],
 };
 
+pub(super) const STALLED_VOTER: Scenario =
+    Scenario { name: "stalled-voter", setup: site, script: stalled_voter, detects: &[] };
+
 staged! {
     POWER_CUT = "power-cut", power_cut, FenceReturn;
     ORPHANED_HOOK = "orphaned-hook", orphaned_hook, FenceRun;
@@ -364,6 +367,17 @@ fn stuck_voter(harness: &mut Harness) {
     harness.until("status gives the cause", STAGED_BOUND, |harness| {
         harness.status().is_some_and(|status| status.problems.iter().any(|it| it.text.contains("Not a directory")))
     });
+}
+
+/// A follower's disk stalls while the cluster is idle. It still responds and lacks no entry, so only its probe can tell.
+fn stalled_voter(harness: &mut Harness) {
+    let spare = |harness: &mut Harness| harness.status().map(|status| status.spare);
+    define(harness, vec![on(&[], 1)]);
+    harness.until("status counts a spare voter", STAGED_BOUND, |harness| spare(harness) == Some(1));
+
+    let Some(leader) = harness.leader() else { return };
+    harness.world.machines[(leader + 1) % VOTERS].host.stall_disk(WorldTime::MAX);
+    harness.until("status counts no spare voter", STAGED_BOUND, |harness| spare(harness) == Some(0));
 }
 
 /// The two followers cannot reach each other.
