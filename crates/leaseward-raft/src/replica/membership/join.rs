@@ -6,9 +6,9 @@ use leaseward_state::Code;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::net::connection::{CallError, Connection};
+use crate::net::connection::CallError;
 use crate::net::connector::Connector;
-use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
+use crate::net::wire::{Hello, NodeStatus, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::replica::error::StartError;
 use crate::replica::local::{EXCHANGE_TIMEOUT, open_all};
 use crate::replica::membership::older_peers;
@@ -45,10 +45,17 @@ pub(crate) async fn request_join(
         let (mut quarantined, mut last) = (Vec::new(), String::new());
         let mut attempts = open_all(connector, addresses, &hello);
         while let Some(Ok((address, opened))) = attempts.join_next().await {
-            if let Ok(peer) = &opened {
-                check_releases(settings, connector, &hello, peer).await?;
+            // A peer that does not report its release gets no request, because it may be too old.
+            let reported = async {
+                let peer = opened?;
+                let status = peer.call(&RpcRequest::Status, REPORT_TIMEOUT + peer.path().allowance()).await?;
+                Ok::<_, CallError>((peer, status))
+            };
+            let reported = reported.await;
+            if let Ok((_, RpcResponse::Status(status))) = &reported {
+                check_releases(settings, connector, &hello, status).await?;
             }
-            match async { opened?.call(&request, EXCHANGE_TIMEOUT).await }.await {
+            match async { reported?.0.call(&request, EXCHANGE_TIMEOUT).await }.await {
                 Ok(RpcResponse::Joined { cluster, node }) => {
                     info!(node, cluster = format!("{cluster:032x}"), "joined");
                     return Ok(Joined { cluster, node });
@@ -95,17 +102,13 @@ async fn check_releases(
     settings: &Settings,
     connector: &Connector,
     hello: &Hello,
-    peer: &Connection,
+    peer: &NodeStatus,
 ) -> Result<(), StartError> {
-    match peer.call(&RpcRequest::Status, REPORT_TIMEOUT + peer.path().allowance()).await {
-        Ok(RpcResponse::Status(status))
-            if settings.needs_previous_level() && status.feature_level < settings.feature_level =>
-        {
-            older_peers::check_one(&status)?;
-            older_peers::check_all(connector, hello, &status.membership, status.node).await
-        }
-        Ok(_) | Err(_) => Ok(()),
+    if !settings.needs_previous_level() || peer.feature_level >= settings.feature_level {
+        return Ok(());
     }
+    older_peers::check_one(peer)?;
+    older_peers::check_all(connector, hello, &peer.membership, peer.node).await
 }
 
 /// Returns whether a join should be retried: there was no leader, the leader changed, or another membership change was
@@ -119,16 +122,20 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use leaseward_state::feature::FEATURE_LEVEL;
+    use leaseward_state::feature::{FEATURE_LEVEL, PREVIOUS_LEVEL};
     use tokio::time::timeout;
 
     use super::*;
     use crate::net::listener::{self, Serve};
-    use crate::net::wire::{NodeStatus, Welcome};
+    use crate::net::wire::Welcome;
 
     /// A cluster that refuses joins with each of these codes in turn, and then accepts.
+    #[derive(Default)]
     struct Busy {
         codes: Vec<&'static str>,
+        /// It ignores the first request for its status, and then reports an old release.
+        is_slow_and_old: bool,
+        statuses: AtomicUsize,
         requests: AtomicUsize,
     }
 
@@ -139,10 +146,11 @@ mod tests {
 
         async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
             if request == RpcRequest::Status {
-                return RpcResponse::Status(Box::new(NodeStatus {
-                    feature_level: FEATURE_LEVEL,
-                    ..NodeStatus::default()
-                }));
+                if self.is_slow_and_old && self.statuses.fetch_add(1, Ordering::Relaxed) == 0 {
+                    return std::future::pending().await;
+                }
+                let feature_level = if self.is_slow_and_old { PREVIOUS_LEVEL - 1 } else { FEATURE_LEVEL };
+                return RpcResponse::Status(Box::new(NodeStatus { feature_level, ..NodeStatus::default() }));
             }
             match self.codes.get(self.requests.fetch_add(1, Ordering::Relaxed)) {
                 Some(code) => RpcResponse::Failed { code: (*code).into(), why: "w".into() },
@@ -158,11 +166,14 @@ mod tests {
     }
 
     async fn joins(codes: &[&'static str]) -> Result<Joined, StartError> {
+        join(Busy { codes: codes.to_vec(), ..Busy::default() }).await
+    }
+
+    async fn join(cluster: Busy) -> Result<Joined, StartError> {
         let loopback = "127.0.0.1:0".parse().expect("an address");
         let socket = tokio::net::TcpListener::bind(loopback).await.expect("a free port");
         let address = socket.local_addr().expect("an address").to_string();
-        let cluster = Arc::new(Busy { codes: codes.to_vec(), requests: AtomicUsize::new(0) });
-        let serving = tokio::spawn(listener::run(socket, cluster));
+        let serving = tokio::spawn(listener::run(socket, Arc::new(cluster)));
         let settings = Settings::new("n", "unused", loopback);
         let joined = timeout(
             Duration::from_secs(20),
@@ -178,6 +189,12 @@ mod tests {
     async fn join_is_retried_during_a_leader_change() {
         let joined = joins(&["LW0501", "LW0609", "LW0502"]).await.expect("admitted");
         assert_eq!((joined.cluster, joined.node), (7, 4));
+    }
+
+    #[tokio::test]
+    async fn peer_that_has_not_reported_its_release_is_not_joined() {
+        let refused = join(Busy { is_slow_and_old: true, ..Busy::default() }).await;
+        assert!(matches!(refused, Err(StartError::Refused { code, .. }) if code == "LW0618"));
     }
 
     #[tokio::test]

@@ -6,6 +6,7 @@
 //!   rules, and could lead.
 //! - A node that meets an older peer stops.
 
+use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -37,6 +38,8 @@ enum Step {
     Stop(String),
     /// These nodes have not reported.
     Wait(String),
+    /// This node leads and cannot raise the level yet, but these nodes of the previous release can serve meanwhile.
+    HandOver(BTreeSet<NodeId>),
     /// This node leads, and every node supports this level.
     Raise(u32),
     /// This leader runs the previous release, which raises the level only on request.
@@ -52,7 +55,9 @@ fn next_step(nodes: &[Support], leads: bool, leader: Option<NodeId>) -> Step {
     }
     let silent: Vec<_> = nodes.iter().filter(|node| node.level.is_none()).map(|node| node.name.as_str()).collect();
     if !silent.is_empty() {
-        return Step::Wait(silent.join(", "));
+        let earlier = nodes.iter().filter(|node| leads && node.level == Some(PREVIOUS_LEVEL));
+        let earlier: BTreeSet<_> = earlier.map(|node| node.id).collect();
+        return if earlier.is_empty() { Step::Wait(silent.join(", ")) } else { Step::HandOver(earlier) };
     }
     if leads {
         return nodes.iter().filter_map(|node| node.level).min().map_or(Step::Follow, Step::Raise);
@@ -123,20 +128,16 @@ pub(crate) async fn run(
         match (step, term) {
             (Step::Stop(why), _) => return fatal(&format!("{why} ({})", Code::PeerTooOld)),
             (Step::Wait(silent), _) if waits_since.get_or_insert_with(Instant::now).elapsed() >= WARN_AFTER => {
-                let why = format!(
-                    "this node serves nothing until the cluster is raised from feature level {}, and that needs a \
-                     response from {silent}: start the missing nodes with this release ({})",
-                    members.view.feature_level(),
-                    Code::PeerTooOld
-                );
-                // A node of the previous release can lead at the old level, and this one is in its way.
-                if term.is_some() && nodes.iter().any(|node| node.level == Some(PREVIOUS_LEVEL)) {
-                    return fatal(&why);
-                }
                 if !std::mem::replace(&mut has_logged, true) {
-                    error!("{why}");
+                    error!(
+                        "this node serves nothing until the cluster is raised from feature level {}, and that needs a \
+                         response from {silent}: start the missing nodes with this release ({})",
+                        members.view.feature_level(),
+                        Code::PeerTooOld
+                    );
                 }
             }
+            (Step::HandOver(earlier), _) => drop(members.offer_leadership(|id| earlier.contains(&id)).await),
             (Step::Raise(supported), Some(term)) => {
                 let is_patient = complete_since.get_or_insert_with(Instant::now).elapsed() < DATABASE_WAIT;
                 match members.database_objection(supported).await {
@@ -213,6 +214,12 @@ mod tests {
         assert_eq!(step([NEW, NEW, None], true, None), Step::Wait("n3".into()));
         assert_eq!(step([NEW, NEW, PREVIOUS], true, None), Step::Raise(PREVIOUS_LEVEL));
         assert_eq!(step([NEW; 3], true, None), Step::Raise(PREVIOUS_LEVEL + 1));
+    }
+
+    #[test]
+    fn leader_that_must_wait_hands_over_to_the_previous_release() {
+        assert_eq!(step([NEW, PREVIOUS, None], true, None), Step::HandOver([2].into()));
+        assert_eq!(step([NEW, PREVIOUS, None], false, Some(2)), Step::Wait("n3".into()));
     }
 
     #[test]
