@@ -43,7 +43,7 @@ use std::time::Duration;
 use leaseward::client::Client;
 use leaseward_raft::net::transport::Transport;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};
@@ -374,7 +374,7 @@ pub fn left_out(nemesis: Nemesis, workloads: &[Workload]) -> Option<&'static str
 /// Returns a host's boot clock at its start, in seconds: up to four months, because machines have different uptimes.
 fn boot_clock(seed: u64, host: usize) -> i64 {
     let mut random = SmallRng::seed_from_u64(seed ^ (host as u64) << 56);
-    if random.gen_bool(0.5) { random.gen_range(5..300) } else { random.gen_range(300..10_000_000) }
+    if random.random_bool(0.5) { random.random_range(5..300) } else { random.random_range(300..10_000_000) }
 }
 
 /// Stops the clients of a cancelled run.

@@ -41,7 +41,7 @@ pub use leaseward_test_support::ports::{free_address as local, free_port};
 use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
 pub use leaseward_test_support::wait::{Wait, eventually};
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use relay::Relay;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;

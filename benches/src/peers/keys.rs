@@ -74,7 +74,7 @@ impl Keys {
     }
 
     async fn timed(self, client: &Client, operation: Operation) -> Result<Duration> {
-        let key = key(rand::random::<usize>() % self.count);
+        let key = key(rand::random_range(0..self.count));
         let began = Instant::now();
         match operation {
             Operation::Put => {

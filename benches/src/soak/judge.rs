@@ -74,7 +74,7 @@ pub(crate) fn judge(series: &Series, seconds: f64) -> Option<Verdict> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 
@@ -94,23 +94,23 @@ mod tests {
 
     #[test]
     fn flat_noisy_series_passes() {
-        assert!(!grew(&hour(|_, random| 150.0 + random.gen_range(-40.0..40.0))));
+        assert!(!grew(&hour(|_, random| 150.0 + random.random_range(-40.0..40.0))));
         // Filled within the first quarter.
-        assert!(!grew(&hour(|at, random| 50.0 + 100.0 * (at / 600.0).min(1.0) + random.gen_range(-5.0..5.0))));
+        assert!(!grew(&hour(|at, random| 50.0 + 100.0 * (at / 600.0).min(1.0) + random.random_range(-5.0..5.0))));
         // Occasional spikes.
-        assert!(!grew(&hour(|_, random| if random.gen_bool(0.05) { 900.0 } else { 150.0 })));
+        assert!(!grew(&hour(|_, random| if random.random_bool(0.05) { 900.0 } else { 150.0 })));
         assert!(!grew(&hour(|at, _| 150.0 - at / 60.0)));
     }
 
     #[test]
     fn rise_in_only_peaks_or_troughs_passes() {
-        assert!(!grew(&hour(|at, random| if random.gen_bool(0.02 + at / HOUR * 0.3) { 900.0 } else { 150.0 })));
+        assert!(!grew(&hour(|at, random| if random.random_bool(0.02 + at / HOUR * 0.3) { 900.0 } else { 150.0 })));
         assert!(!grew(&hour(|at, _| if at % 60.0 < 30.0 { 100.0 + at / HOUR * 60.0 } else { 200.0 })));
     }
 
     #[test]
     fn a_slow_leak_fails_under_the_same_noise() {
-        let leak = hour(|at, random| 150.0 + at / HOUR * 40.0 + random.gen_range(-10.0..10.0));
+        let leak = hour(|at, random| 150.0 + at / HOUR * 40.0 + random.random_range(-10.0..10.0));
         assert!(grew(&leak), "{:?}", judge(&leak, HOUR));
         // In steps.
         assert!(grew(&hour(|at, _| 150.0 + (at / 900.0).floor() * 15.0)));

@@ -20,7 +20,7 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_state::command::Acquire;
 use leaseward_state::{Command, LeaseName, MachineName, Reply, SessionId};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -137,15 +137,15 @@ static PACE: LazyLock<u32> = LazyLock::new(|| {
 });
 
 fn random_pause(random: &mut SmallRng, from_ms: u64, to_ms: u64) -> Duration {
-    Duration::from_millis(random.gen_range(from_ms..=to_ms)) / *PACE
+    Duration::from_millis(random.random_range(from_ms..=to_ms)) / *PACE
 }
 
 /// Acquires a contended lease, holds it and releases it, as an application does.
 pub(super) async fn hold(context: Context, mut random: SmallRng) {
     let cluster = Cluster::with_client(context.client());
     while context.counters.is_running() {
-        let name = format!("contended/{}", random.gen_range(0..NAMES));
-        let padding = "n".repeat(random.gen_range(10..900));
+        let name = format!("contended/{}", random.random_range(0..NAMES));
+        let padding = "n".repeat(random.random_range(10..900));
         let request = cluster.lease(&name).expect("a name").ttl(TTL).meta("note", padding);
         let lease = match request.acquire_timeout(random_pause(&mut random, 100, 8_000)).await {
             Ok(lease) => lease,
@@ -211,7 +211,7 @@ pub(super) async fn abandon(context: Context, mut random: SmallRng) {
     let client = context.client();
     while context.counters.is_running() {
         if let Some(session) = context.open(&client, Duration::from_secs(1)).await {
-            let lease = format!("abandoned/{}", random.gen_range(0..1_000_000));
+            let lease = format!("abandoned/{}", random.random_range(0..1_000_000));
             // The session may have expired already.
             client.write(acquire(session, lease)).await.ok();
             context.counters.increment("sessions_abandoned");
@@ -236,7 +236,7 @@ fn acquire(session: SessionId, lease: String) -> Command {
 pub(super) async fn watch(context: Context, mut random: SmallRng) {
     let mut failed = 0;
     while context.counters.is_running() {
-        let api = context.apis[random.gen_range(0..context.apis.len())];
+        let api = context.apis[random.random_range(0..context.apis.len())];
         let url = format!("http://{api}/v1/events?consistency=stale");
         let result = context.http.get(url).header("Accept", "text/event-stream").send().await;
         let Ok(response) = result.and_then(reqwest::Response::error_for_status) else {
@@ -263,7 +263,7 @@ pub(super) async fn transact(context: Context, mut random: SmallRng) {
     let Some(session) = context.open(&client, TTL).await else { return };
     let _keepalive = Keeper::start(client, session, TTL, sent);
     while context.counters.is_running() {
-        let lease = format!("transacted/{}", random.gen_range(0..1_000));
+        let lease = format!("transacted/{}", random.random_range(0..1_000));
         let (lease, session) = (lease.as_str(), session.0.to_string());
         let acquire_body = json!({
             "conditions": [{ "if": "lease_free", "lease": lease }],

@@ -10,7 +10,7 @@ use leaseward_state::kv::{Compare, Delete, KeyRange, KvCommand, Op, Put, Target,
 use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::{ClusterMillis, Command, LeaseName, Request, RequestKey, SessionId, Term, UnixMillis};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const CLIENTS: usize = 64;
 const KEYS: usize = 10_000;
@@ -46,7 +46,7 @@ impl Workload {
     /// Returns a workload, and the entries that fill the reply cache and both histories for it.
     pub(crate) fn new() -> (Self, Vec<Vec<u8>>) {
         let mut random = SmallRng::seed_from_u64(1);
-        let clients = std::array::from_fn(|_| random.r#gen());
+        let clients = std::array::from_fn(|_| random.random());
         let mut workload =
             Self { random, clients, sessions: VecDeque::new(), locks: VecDeque::new(), revision: 1, index: 0 };
 
@@ -95,7 +95,7 @@ impl Workload {
             }
             Operation::Release => Command::EndSession { session: self.sessions.pop_front().expect("a lease is held") },
             Operation::Put => {
-                let key = format!("/bench/{:06}", self.random.gen_range(0..KEYS)).into();
+                let key = format!("/bench/{:06}", self.random.random_range(0..KEYS)).into();
                 KvCommand::Txn(Op::Put(Put { key, value: vec![b'v'; 256].into(), ..Put::default() }).into()).into()
             }
             Operation::ConditionalPut => {

@@ -9,7 +9,7 @@ pub const FRAME_BYTES_MAX: usize = 8 << 20;
 pub const BULK_FRAME_BYTES_MAX: usize = 20 << 20;
 
 /// Largest append or forwarded proposal that shares a connection with heartbeats, in bytes: 130 ms at 1 Mbit/s.
-pub(crate) const SHARED_ENTRY_BYTES_MAX: usize = 16 << 10;
+pub const SHARED_ENTRY_BYTES_MAX: usize = 16 << 10;
 
 /// Largest frame before the peer has identified itself, in bytes.
 pub const HELLO_BYTES_MAX: usize = 4 << 10;

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use leaseward_state::record::{Record, RecordKey};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 use crate::stored::{LogPosition, StoredMembership};
@@ -152,11 +152,11 @@ impl MemoryStore {
     pub fn after_power_cut(&self, seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
         let inner = self.0.lock().expect("lock is not poisoned");
-        if random.gen_range(0..4) == 0 {
+        if random.random_range(0..4) == 0 {
             return Self::default();
         }
         let mut contents = inner.durable.clone();
-        let surviving = random.gen_range(0..=inner.since.len());
+        let surviving = random.random_range(0..=inner.since.len());
         inner.since.iter().take(surviving).for_each(|(changes, applied)| contents.write(changes, applied));
         Self::with_contents(contents)
     }

@@ -1,6 +1,8 @@
 //! The type parameters of openraft, and the node types that other crates use instead of openraft's.
 
 #[cfg(feature = "server")]
+mod async_runtime;
+#[cfg(feature = "server")]
 mod type_config;
 
 use std::path::PathBuf;
@@ -9,7 +11,9 @@ use leaseward_state::{ClusterMillis, Reply, Request, Revision, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "server")]
-pub use self::type_config::{Metrics, Raft, Runtime, TypeConfig};
+pub use self::type_config::{
+    LeaderId, Metrics, RaftEntry, RaftLogId, RaftMembership, RaftSnapshot, RaftStoredMembership, RaftVote, TypeConfig,
+};
 
 /// A node ID: the index of a committed entry. Each data directory gets a new one, and none is reused.
 pub type NodeId = u64;

@@ -21,3 +21,6 @@ pub(crate) mod state_digest;
 pub mod state_machine;
 pub mod wakeups;
 pub(crate) mod workers;
+
+/// openraft's consensus core.
+pub(crate) type Raft = openraft::Raft<crate::types::TypeConfig, state_machine::StateMachine>;

@@ -23,6 +23,9 @@ pub const APPEND_BYTES_MAX: usize = 256 << 10;
 /// Timeout of an append, long enough for the largest entry on the slowest link.
 pub const APPENDED_WITHIN: Duration = Duration::from_secs(15);
 
+/// The most appends that await one follower's response.
+pub(crate) const APPENDS_IN_FLIGHT_MAX: usize = 8;
+
 /// Commands in one entry. Beyond it, latency grows without gain in throughput.
 pub const BATCH_COMMANDS_MAX: usize = 1_024;
 

@@ -333,7 +333,8 @@ fn wire_types() {
     check_enum!("outcome", samples::outcomes(), Outcome:
         Outcome::Committed { .. }, Outcome::NotLeader, Outcome::Unknown, Outcome::Overloaded(_));
     check_enum!("appended", samples::appended(), Appended:
-        Appended::Success, Appended::Partial(_), Appended::Conflict, Appended::HigherVote(_));
+        Appended::Success, Appended::Partial(_), Appended::Conflict, Appended::HigherVote(_),
+        Appended::ConflictWithHint(_));
     check_enum!("renewed", samples::renewed(), Renewed: Renewed::Alive { .. }, Renewed::Over);
     check_enum!("member_change", samples::member_changes(), MemberChange:
         MemberChange::Promote(_), MemberChange::Demote(_), MemberChange::Remove(_), MemberChange::Transfer(_),

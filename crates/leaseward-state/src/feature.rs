@@ -135,3 +135,6 @@ pub const SAFE_DEFAULTS: u32 = 31;
 
 /// A node holds an idle agent's `MachinePoll` for a minute. This depends on the node's level, not on the cluster's.
 pub const IDLE_MACHINE_POLL: u32 = 31;
+
+/// A follower that refuses an append tells the leader which entries it has.
+pub const CONFLICT_HINTS: u32 = 31;

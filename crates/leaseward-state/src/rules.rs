@@ -88,10 +88,8 @@ pub enum SafetyRule {
     NotifyRetry,
     /// A problem is announced only once until it ends.
     ProblemOnce,
-    /// A follower's acknowledgement counts only once the leader's own disk has the entry.
+    /// A leader commits, and a node applies, only the entries that its own disk has.
     LeaderSync,
-    /// A leader that would resume its term after a restart syncs an entry before it sends or commits it.
-    SoleVoterSync,
     /// A leader whose disk has stalled sends no heartbeats.
     StalledSilence,
     /// A voter whose disk has stalled grants no pre-vote.
@@ -150,11 +148,9 @@ pub enum SafetyRule {
     SpreadVotes,
     /// A witness hands over the leadership.
     WitnessHandover,
-    /// The heartbeats of a distant follower count, although their responses take longer than the interval.
-    DistantHeartbeat,
     /// A node that has granted a vote does not campaign until the candidate has had time to win.
     VoteDefers,
-    /// A new leader finds the end of a follower's log in one round trip.
+    /// A follower that refuses an append says which entries it has, so that a new leader need not search.
     QuickSearch,
     /// An agent considers its orders again in every pass.
     OrderRepeat,

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use leaseward_fuzz::{BODIES, TARGETS, Target};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
 /// Boundary values for lengths and counts.
@@ -17,24 +17,24 @@ const NUMBERS: [u64; 6] = [0, 1, 0x7f, 0xffff, 0xffff_ffff, u64::MAX];
 
 /// Returns a seed with a few bit flips, truncations, splices, boundary values or inserted bytes.
 fn mutate(seeds: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
-    let mut bytes = seeds[random.gen_range(0..seeds.len())].clone();
-    for _ in 0..random.gen_range(1..6) {
-        let offset = random.gen_range(0..=bytes.len());
-        match random.gen_range(0..5) {
-            0 if offset < bytes.len() => bytes[offset] ^= 1 << random.gen_range(0..8),
+    let mut bytes = seeds[random.random_range(0..seeds.len())].clone();
+    for _ in 0..random.random_range(1..6) {
+        let offset = random.random_range(0..=bytes.len());
+        match random.random_range(0..5) {
+            0 if offset < bytes.len() => bytes[offset] ^= 1 << random.random_range(0..8),
             1 => bytes.truncate(offset),
             2 => {
-                let other = &seeds[random.gen_range(0..seeds.len())];
-                let length = random.gen_range(0..=other.len().min(64));
-                let from = random.gen_range(0..=other.len() - length);
+                let other = &seeds[random.random_range(0..seeds.len())];
+                let length = random.random_range(0..=other.len().min(64));
+                let from = random.random_range(0..=other.len() - length);
                 bytes.splice(offset..offset, other[from..from + length].iter().copied());
             }
             3 => {
-                let number = NUMBERS[random.gen_range(0..NUMBERS.len())].to_le_bytes();
-                let size = [1, 2, 4, 8][random.gen_range(0..4_usize)].min(bytes.len() - offset);
+                let number = NUMBERS[random.random_range(0..NUMBERS.len())].to_le_bytes();
+                let size = [1, 2, 4, 8][random.random_range(0..4_usize)].min(bytes.len() - offset);
                 bytes[offset..offset + size].copy_from_slice(&number[..size]);
             }
-            _ => bytes.insert(offset, random.r#gen()),
+            _ => bytes.insert(offset, random.random()),
         }
     }
     bytes

@@ -23,7 +23,7 @@ use leaseward_state::propose::Committed;
 use leaseward_state::{Command, FencingToken, Reply, SessionId};
 use leaseward_tests::{Lab, Plan, WAIT_MAX, binary, eventually};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -116,7 +116,7 @@ async fn lease_writer(mut writer: Writer, writer_id: u64, mut random: SmallRng) 
         names.iter().map(|name| (name.to_string(), ExpectedLease::Free)).collect();
     let mut greatest: BTreeMap<String, FencingToken> = BTreeMap::new();
     while writer.shared.is_running() {
-        let name = names[random.gen_range(0..names.len())].clone();
+        let name = names[random.random_range(0..names.len())].clone();
         let slot = expected.get_mut(name.as_str()).expect("it is one of them");
         if let ExpectedLease::Held(token) = *slot {
             *slot = match writer.write(Command::Release { lease: name, token }).await {
@@ -221,7 +221,7 @@ async fn session_writer(mut writer: Writer, mut random: SmallRng) -> (BTreeSet<u
             Some(other) => panic!("unexpected response: {other:?}"),
             None => uncertain += 1,
         }
-        let Some(session) = open.first().copied().filter(|_| random.gen_bool(0.9)) else { continue };
+        let Some(session) = open.first().copied().filter(|_| random.random_bool(0.9)) else { continue };
         open.remove(&session);
         match writer.write(Command::EndSession { session: SessionId(session) }).await {
             Some(_) => {
@@ -237,26 +237,26 @@ async fn session_writer(mut writer: Writer, mut random: SmallRng) -> (BTreeSet<u
 async fn kill_repeatedly(lab: &mut Lab, shared: &Shared, random: &mut SmallRng, kills: u64) {
     let mut killed = 0;
     while killed < kills {
-        let first = random.gen_range(0..3);
+        let first = random.random_range(0..3);
         let mut down = vec![first];
-        if random.gen_bool(0.25) {
-            down.push((first + random.gen_range(1..3)) % 3);
+        if random.random_bool(0.25) {
+            down.push((first + random.random_range(1..3)) % 3);
         }
         for voter in &down {
             lab.kill_voter(*voter);
             killed += 1;
             // This waits for no condition: the downtime is part of the fault.
-            sleep(Duration::from_millis(random.gen_range(0..250))).await;
+            sleep(Duration::from_millis(random.random_range(0..250))).await;
         }
         for voter in &down {
             lab.start_voter(*voter);
         }
         let before = shared.acknowledged.load(Ordering::Relaxed);
-        if random.gen_bool(0.7) {
+        if random.random_bool(0.7) {
             let enough = || std::future::ready(shared.acknowledged.load(Ordering::Relaxed) >= before + PROGRESS);
             eventually("writes are acknowledged again", enough).await;
         }
-        sleep(Duration::from_millis(random.gen_range(0..300))).await;
+        sleep(Duration::from_millis(random.random_range(0..300))).await;
     }
 }
 

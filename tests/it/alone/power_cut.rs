@@ -21,7 +21,7 @@ use leaseward_state::{Command, FencingToken, Reply};
 use leaseward_test_support::{left_out, system_command};
 use leaseward_tests::{Lab, Plan, WAIT_MAX, eventually, is_root};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::sleep;
@@ -156,7 +156,7 @@ fn publish(lab: &Lab, versions: &mut BTreeMap<u64, String>) {
     fs::create_dir_all(&dir).expect("a directory");
     // Larger than a log entry, and different each time, so its content travels out of band.
     let mut random = SmallRng::seed_from_u64(versions.len() as u64);
-    let text: String = (0..400_000).map(|_| char::from(random.gen_range(b' '..b'~'))).collect();
+    let text: String = (0..400_000).map(|_| char::from(random.random_range(b' '..b'~'))).collect();
     fs::write(dir.join("file"), &text).expect("written");
     let printed =
         lab.works(&["config", "publish", "power", "--no-wait", "-o", "json", "--from", &dir.to_string_lossy()]);
@@ -203,7 +203,7 @@ async fn a_power_cut_loses_no_acknowledged_write() {
         let before = recorded.count();
         eventually("enough is acknowledged", || std::future::ready(recorded.count() >= before + PROGRESS)).await;
         // This waits for no condition: the time of the power failure is part of the fault.
-        sleep(Duration::from_micros(random.gen_range(0..300_000))).await;
+        sleep(Duration::from_micros(random.random_range(0..300_000))).await;
         let acknowledged = recorded.now();
         lab.signal_voter(0, Signal::STOP);
         let image = dir.path().join(format!("{cut}.img"));

@@ -1,7 +1,7 @@
 //! Seeded random requests. They draw on few keys, values and leases, so that they collide often.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::endpoint::{Method, bytes, number};
@@ -29,7 +29,7 @@ impl Generator {
     }
 
     pub(super) fn request(&mut self) -> (Method, Value) {
-        let (method, request) = match self.random.gen_range(0..100) {
+        let (method, request) = match self.random.random_range(0..100) {
             0..22 => (Method::Range, self.range()),
             22..44 => (Method::Put, self.put(false)),
             44..48 => (Method::Delete, self.delete()),
@@ -118,7 +118,7 @@ impl Generator {
 
     /// etcd's check for duplicate keys misses a range without an end.
     fn bounded_delete(&mut self) -> Value {
-        let first = self.random.gen_range(0..KEYS.len());
+        let first = self.random.random_range(0..KEYS.len());
         let end = KEYS.get(first + self.pick(&[1, 2, 3, KEYS.len(), KEYS.len()])).copied().unwrap_or_default();
         json!({ "key": bytes(KEYS[first]), "range_end": bytes(end), "prev_kv": self.chance(60) })
     }
@@ -131,8 +131,8 @@ impl Generator {
     fn branch(&mut self, depth: u32, may_delete: bool) -> Vec<Value> {
         // etcd does not check a nested delete against the puts of an earlier nested transaction.
         let mut nested_may_delete = may_delete;
-        (0..self.random.gen_range(0..=2 + depth))
-            .map(|_| match self.random.gen_range(0..100) {
+        (0..self.random.random_range(0..=2 + depth))
+            .map(|_| match self.random.random_range(0..100) {
                 0..35 => json!({ "request_put": self.put(true) }),
                 35..50 if may_delete => json!({ "request_delete_range": self.bounded_delete() }),
                 50..68 if depth > 0 => {
@@ -145,7 +145,7 @@ impl Generator {
 
     fn compare(&mut self) -> Value {
         let mut compare = if self.chance(40) { self.span() } else { json!({ "key": bytes(self.pick(&KEYS)) }) };
-        let (target, field, operand) = match self.random.gen_range(0..5) {
+        let (target, field, operand) = match self.random.random_range(0..5) {
             0 => ("VERSION", "version", json!(self.pick(&[-1, 0, 1, 2, 3]))),
             1 => ("CREATE", "create_revision", json!(self.recent_revision())),
             2 => ("MOD", "mod_revision", json!(self.recent_revision())),
@@ -164,7 +164,7 @@ impl Generator {
     /// Returns one key, a range, an empty range, or all keys from one on.
     fn span(&mut self) -> Value {
         let (a, b) = (self.pick(&KEYS), self.pick(&KEYS));
-        let (key, end): (&[u8], &[u8]) = match self.random.gen_range(0..10) {
+        let (key, end): (&[u8], &[u8]) = match self.random.random_range(0..10) {
             0..2 => (a, &[]),
             2..6 => (a.min(b), a.max(b)),
             6 => (a, b),
@@ -177,12 +177,12 @@ impl Generator {
     fn any_revision(&mut self) -> i64 {
         let (first, last) = (self.compacted, self.revision);
         let edge = self.pick(&[first - 1, first, first + 1, last, last + 1]);
-        let revision = if self.chance(50) { edge } else { self.random.gen_range(first..=last) };
+        let revision = if self.chance(50) { edge } else { self.random.random_range(first..=last) };
         revision.max(1)
     }
 
     fn recent_revision(&mut self) -> i64 {
-        self.revision + 1 - self.random.gen_range(0..10_i64)
+        self.revision + 1 - self.random.random_range(0..10_i64)
     }
 
     fn value(&mut self) -> Value {
@@ -200,11 +200,11 @@ impl Generator {
     }
 
     fn chance(&mut self, percent: u32) -> bool {
-        self.random.gen_ratio(percent, 100)
+        self.random.random_ratio(percent, 100)
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.random.gen_range(0..choices.len())]
+        choices[self.random.random_range(0..choices.len())]
     }
 }
 

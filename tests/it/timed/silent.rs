@@ -8,7 +8,7 @@ use std::time::Duration;
 use leaseward_tests::relay::{Link, Source};
 use leaseward_tests::{Lab, Plan};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::Instant;

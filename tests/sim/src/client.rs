@@ -16,7 +16,7 @@ use leaseward_state::command::{Condition, PublishSet};
 use leaseward_state::config::Digest;
 use leaseward_state::kv::{KvCommand, Txn};
 use leaseward_state::{Command, Reply};
-use rand::RngCore;
+use rand::Rng;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// The files below one directory.
@@ -67,7 +67,7 @@ impl Files {
     /// Simulates a power failure: each directory keeps what it held at its last sync, and possibly the later changes.
     pub fn lose_power(&mut self, random: &mut SmallRng) {
         for dir in self.directories() {
-            if random.gen_range(0..2) == 0 {
+            if random.random_range(0..2) == 0 {
                 // One that was never synced held nothing.
                 link_all(self.durable.get(&dir).unwrap_or(&self.durable_dir), &dir);
             }

@@ -24,7 +24,7 @@ use leaseward_state::feature::{FEATURE_LEVEL, PREVIOUS_LEVEL};
 use leaseward_state::machine::Cordon;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::FenceLevel;
-use rand::Rng;
+use rand::RngExt;
 use tempfile::TempDir;
 
 pub use self::operator::OperatorRequest;
@@ -478,7 +478,7 @@ impl Harness {
             site.known_since.remove(&id);
             site.hooks.retain(|_, hook| hook.node != id || !loses_power);
         });
-        let seed = loses_power.then(|| self.world.random.r#gen());
+        let seed = loses_power.then(|| self.world.random.random());
         self.world.machines[id].crash(self.world.now, seed);
         self.reboots.remove(&id);
     }

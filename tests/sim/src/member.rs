@@ -11,7 +11,7 @@ use std::time::Duration;
 use leaseward::SetName;
 use leaseward_raft::runtime::random::between;
 use leaseward_sync::decision::{RecordedState, Tree, decide};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -103,12 +103,12 @@ impl Disk {
 
     /// The power fails.
     pub fn lose_power(&mut self, random: &mut SmallRng) {
-        let surviving = random.gen_range(0..=self.unsynced.len());
+        let surviving = random.random_range(0..=self.unsynced.len());
         self.names = surviving.checked_sub(1).map_or_else(|| self.durable.clone(), |last| self.unsynced[last].clone());
         self.sync_names();
         for files in self.trees.values_mut().filter(|files| !files.durable) {
             for version in &mut files.versions {
-                *version = version.filter(|_| random.gen_range(0..2) == 0);
+                *version = version.filter(|_| random.random_range(0..2) == 0);
             }
             files.durable = true;
         }

@@ -18,7 +18,7 @@ use std::task::Waker;
 
 use leaseward_raft::limits::UNACKNOWLEDGED_MAX;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::congestion::Congestion;
 use crate::clocks::{MS, WorldTime};
@@ -273,10 +273,10 @@ impl Inner {
         }
         let Link { delay: (low, high), loses_percent, .. } = self.links[from][to];
         let mut lost_for = 0;
-        while loses_percent > 0 && self.random.gen_ratio(loses_percent.into(), 100) {
+        while loses_percent > 0 && self.random.random_ratio(loses_percent.into(), 100) {
             lost_for = 2 * lost_for + RETRANSMIT_AFTER + 2 * high;
         }
-        lost_for + self.random.gen_range(low..=high)
+        lost_for + self.random.random_range(low..=high)
     }
 
     /// Returns when these bytes are transmitted, after those already queued on the link.

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::clocks::{MS, WorldTime};
 use crate::host::{Host, Machine, Program};
@@ -47,7 +47,7 @@ impl World {
         let mut random = SmallRng::seed_from_u64(seed);
         let trace = Trace::default();
         let addresses: Vec<_> = (0..names.len()).map(address).collect();
-        let net = Net::new(random.r#gen(), &addresses, trace.clone());
+        let net = Net::new(random.random(), &addresses, trace.clone());
         let idle: Program = Arc::new(|_| Box::pin(async {}));
         let machines = names.iter().enumerate().map(|(id, name)| {
             let host = Host::new(id, name.clone(), addresses[id], data.join(name), net.clone(), trace.clone());
@@ -84,6 +84,6 @@ impl World {
 
     /// Draws a number.
     pub fn draw(&mut self, low: u64, high: u64) -> u64 {
-        self.random.gen_range(low..=high)
+        self.random.random_range(low..=high)
     }
 }

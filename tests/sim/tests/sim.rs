@@ -17,7 +17,12 @@ const DETECTION_SEEDS_MAX: u64 = 16;
 
 /// The seed that detects a broken rule in a scenario, unless it is 1. A change to the product can move it. The test then
 /// searches the other seeds, and prints the line to record.
-const DETECTING_SEEDS: &[(&str, &str, u64)] = &[("read", "stale-reads", 3), ("cluster-time", "wall-clocks", 4)];
+const DETECTING_SEEDS: &[(&str, &str, u64)] = &[
+    ("read", "stale-reads", 3),
+    ("cluster-time", "wall-clocks", 2),
+    ("R7-writes", "late-writes", 2),
+    ("stored", "lights-out", 4),
+];
 
 /// Whether to run every seed, as `.ci/slow` does. The gate covers each scenario, fault and rule at least once.
 fn is_slow_run() -> bool {

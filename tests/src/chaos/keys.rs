@@ -11,7 +11,7 @@ use leaseward_test_support::keys::{
     END, Entry, FIRST_REVISION, KEYS, Observation, Outcome, QUEUE, Request, Response, Write,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -78,10 +78,10 @@ impl Worker {
     async fn transact(mut self) {
         let mut last = Response::default();
         while !self.context.should_stop() {
-            let request = Request::draw(&last, self.unique(), &mut |below| self.random.gen_range(0..below));
+            let request = Request::draw(&last, self.unique(), &mut |below| self.random.random_range(0..below));
             last = self.send(request).await.unwrap_or(last);
-            if self.random.gen_ratio(1, 100) {
-                let revision = self.shared.watched.load(Ordering::Relaxed) - self.random.gen_range(0..100);
+            if self.random.random_ratio(1, 100) {
+                let revision = self.shared.watched.load(Ordering::Relaxed) - self.random.random_range(0..100);
                 let request = pb::CompactionRequest { revision: revision.max(FIRST_REVISION), physical: false };
                 let compact = async |client: &Client| client.call("KV/Compact", &request).await;
                 self.call::<pb::CompactionResponse>(compact).await.ok();
@@ -100,7 +100,7 @@ impl Worker {
                 continue;
             };
             let holds = self.send(Request::lock(self.unique(), id)).await.is_some_and(|response| response.wrote);
-            if self.random.gen_bool(0.5) {
+            if self.random.random_bool(0.5) {
                 let revoke =
                     async |client: &Client| client.call("Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id }).await;
                 if let Ok(pb::LeaseRevokeResponse { header }) = self.call(revoke).await {
@@ -113,7 +113,7 @@ impl Worker {
                 continue;
             }
             self.renewed(id, sent, ttl);
-            for _ in 0..if holds { self.random.gen_range(0..6) } else { 0 } {
+            for _ in 0..if holds { self.random.random_range(0..6) } else { 0 } {
                 self.pause(300, 700).await;
                 let (sent, request) = (boot_ns(), pb::LeaseKeepAliveRequest { id });
                 let renew = async |client: &Client| client.call("Lease/LeaseKeepAlive", &request).await;
@@ -139,7 +139,7 @@ impl Worker {
             let (from, valid_until) = (boot_ns(), sent + ttl as u64 * 990_000_000);
             self.pause(50, 400).await;
 
-            let abandons = self.random.gen_ratio(1, 8);
+            let abandons = self.random.random_ratio(1, 8);
             let until = if abandons { valid_until } else { boot_ns().min(valid_until) };
             self.record_observation(
                 op::KEY_LEASE,
@@ -157,7 +157,7 @@ impl Worker {
 
     /// Returns the key with which the lease holds the lock.
     async fn wait_in_queue(&mut self, lease: i64) -> Option<Vec<u8>> {
-        if self.random.gen_bool(0.5) {
+        if self.random.random_bool(0.5) {
             let request = pb::LockRequest { name: QUEUE.into(), lease };
             let lock = async |client: &Client| client.call("/v3lockpb.Lock/Lock", &request).await;
             return self.call::<pb::LockResponse>(lock).await.ok().map(|response| response.key);
@@ -214,10 +214,10 @@ impl Worker {
         let mut advanced = Instant::now();
         loop {
             let time_limit = Duration::from_secs(if roams || self.context.should_stop() { 2 } else { 15 });
-            if self.is_done(*after) || advanced.elapsed() > time_limit || roams && self.random.gen_ratio(1, 20) {
+            if self.is_done(*after) || advanced.elapsed() > time_limit || roams && self.random.random_ratio(1, 20) {
                 return None;
             }
-            if self.random.gen_ratio(1, 4) {
+            if self.random.random_ratio(1, 4) {
                 stream.send(&progress).ok()?;
             }
             let Ok(response) = timeout(Duration::from_millis(200), stream.next()).await else { continue };
@@ -264,7 +264,7 @@ impl Worker {
 
     /// Makes one call. The next one goes to another node if this one fails, and sometimes otherwise.
     async fn call<T>(&mut self, call: impl AsyncFnOnce(&Client) -> Result<T, Status>) -> Result<T, Outcome> {
-        let client = match self.client.take().filter(|_| !self.random.gen_ratio(1, 20)) {
+        let client = match self.client.take().filter(|_| !self.random.random_ratio(1, 20)) {
             Some(client) => client,
             None => {
                 let connect = Client::connect(self.shared.addresses[self.node % self.shared.addresses.len()]);
@@ -297,7 +297,7 @@ impl Worker {
     }
 
     async fn pause(&mut self, low_ms: u64, high_ms: u64) {
-        sleep(Duration::from_millis(self.random.gen_range(low_ms..high_ms))).await;
+        sleep(Duration::from_millis(self.random.random_range(low_ms..high_ms))).await;
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 use leaseward::client::Client;
 use leaseward::{Cluster, Lease};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -225,7 +225,7 @@ impl Worker {
                 self.history.add(hold.done(to, json!({ "token": held.token().to_string() })));
             }
             held.release().await;
-            sleep(Duration::from_millis(self.random.gen_range(0..60))).await;
+            sleep(Duration::from_millis(self.random.random_range(0..60))).await;
         }
     }
 
@@ -247,7 +247,7 @@ impl Worker {
             return;
         };
         let is_slow = self.is_slow.load(Ordering::Relaxed);
-        let work_time = self.work_time.mul_f64(self.random.gen_range(0.0..1.0));
+        let work_time = self.work_time.mul_f64(self.random.random_range(0.0..1.0));
         let until = Instant::now() + if is_slow { self.slow_work_time } else { work_time };
         self.is_holding.store(is_slow, Ordering::Relaxed);
         while Instant::now() < until {

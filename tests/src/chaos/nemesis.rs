@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::history::op;
 
@@ -151,7 +151,7 @@ pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, duration: Duration
     let mut faults: Vec<Fault> = Vec::new();
     let ms = Duration::from_millis;
     // When each lane is free again.
-    let mut lanes: Vec<Duration> = (0..overlap.max(1)).map(|_| ms(random.gen_range(500..1_500))).collect();
+    let mut lanes: Vec<Duration> = (0..overlap.max(1)).map(|_| ms(random.random_range(500..1_500))).collect();
     // Each once before any comes again: a short run has all of them.
     let mut left: Vec<Nemesis> = Vec::new();
     let mut upgraded = false;
@@ -180,7 +180,7 @@ pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, duration: Duration
         let mut order: Vec<usize> = (0..hosts).collect();
         order.shuffle(&mut random);
         // Faults of the leader are the most revealing.
-        let target = if random.gen_bool(0.5) { Target::Leader } else { Target::Host(order[0]) };
+        let target = if random.random_bool(0.5) { Target::Leader } else { Target::Host(order[0]) };
         let long = ms(match nemesis {
             // Longer than any lease's TTL.
             Nemesis::Power
@@ -188,12 +188,12 @@ pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, duration: Duration
             | Nemesis::DiskFull
             | Nemesis::LostFsync
             | Nemesis::Flap
-            | Nemesis::Clients => random.gen_range(2_500..6_000),
+            | Nemesis::Clients => random.random_range(2_500..6_000),
             Nemesis::Kill | Nemesis::KillShims => 0,
-            _ => random.gen_range(800..4_500),
+            _ => random.random_range(800..4_500),
         });
-        let strength = random.gen_range(2..25);
-        let pause = ms(random.gen_range(300..2_500));
+        let strength = random.random_range(2..25);
+        let pause = ms(random.random_range(300..2_500));
         if at + long > duration {
             break;
         }

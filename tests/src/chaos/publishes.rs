@@ -17,7 +17,7 @@ use std::time::Duration;
 use leaseward_sync::format::manifest::encode;
 use leaseward_sync::{digest_of, scan};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use reqwest::Method;
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
@@ -59,7 +59,7 @@ pub(super) async fn publish(context: ClientContext, host: &'static str, first: u
         let record = record.with_input(json!({ "sets": [{ "set": SET }], "value": value }));
         // Alone, or as a transaction: both must honour their idempotency keys.
         let publish = json!({ "manifest": name, "author": host, "message": value });
-        let (path, body) = match random.gen_bool(0.5) {
+        let (path, body) = match random.random_bool(0.5) {
             true => (format!("/v1/configs/{SET}/publish"), publish),
             false => ("/v1/transaction".to_owned(), as_transaction(publish)),
         };
@@ -91,7 +91,7 @@ pub(super) async fn publish(context: ClientContext, host: &'static str, first: u
         // Given up. The publish has certainly failed only if no attempt had an unknown outcome.
         let abandoned = if maybe_done { record } else { record.failed(boot_ns(), json!({ "given_up": true })) };
         context.history.add(ended.unwrap_or(abandoned));
-        sleep(Duration::from_millis(random.gen_range(300..1_500))).await;
+        sleep(Duration::from_millis(random.random_range(300..1_500))).await;
     }
 }
 
@@ -104,12 +104,12 @@ fn as_transaction(mut publish: Value) -> Value {
 /// Writes a tree in which every file contains this version's value.
 fn tree(value: &str, random: &mut SmallRng) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
-    let count = if random.gen_bool(0.5) { SMALL_VERSION_FILES } else { FILES.len() };
+    let count = if random.random_bool(0.5) { SMALL_VERSION_FILES } else { FILES.len() };
     for file in &FILES[..count] {
         let path = dir.path().join(file);
         fs::create_dir_all(path.parent().expect("it has one")).expect("a directory");
         let padding: String =
-            (0..random.gen_range(0..8_000)).map(|_| char::from(random.gen_range(b'a'..=b'z'))).collect();
+            (0..random.random_range(0..8_000)).map(|_| char::from(random.random_range(b'a'..=b'z'))).collect();
         fs::write(path, format!("{value}\n{count}\n{padding}\n")).expect("written");
     }
     dir

@@ -8,7 +8,7 @@ use leaseward_state::config::Manifest;
 use leaseward_sync::digest_of;
 use leaseward_sync::format::manifest::encode;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -41,13 +41,13 @@ pub(super) async fn work(context: ClientContext, host: &'static str, first: usiz
     let mut worker =
         Worker { api: context.api(first), context, host, client, random, seen: [0; 2], manifest, writes: 0 };
     while !worker.context.should_stop() {
-        let set = worker.random.gen_range(0..SETS.len());
-        match worker.random.gen_range(0..100) {
+        let set = worker.random.random_range(0..SETS.len());
+        match worker.random.random_range(0..100) {
             0..45 => worker.read(set).await,
             45..85 => worker.write(set).await,
             _ => worker.transact().await,
         }
-        sleep(Duration::from_millis(worker.random.gen_range(20..120))).await;
+        sleep(Duration::from_millis(worker.random.random_range(20..120))).await;
     }
 }
 
@@ -81,7 +81,7 @@ impl Worker {
 
     async fn write(&mut self, set: usize) {
         let value = self.next_value();
-        let if_version = self.random.gen_bool(0.7).then_some(self.seen[set]);
+        let if_version = self.random.random_bool(0.7).then_some(self.seen[set]);
         let record = self.begin(op::WRITE, SETS[set]);
         let record = record.with_input(json!({ "sets": [{ "set": SETS[set], "upon": if_version }], "value": value }));
         let body = json!({ "parent": if_version, "manifest": self.name(), "author": self.host, "message": value });

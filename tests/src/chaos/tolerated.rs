@@ -19,7 +19,7 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_state::Command;
 use leaseward_test_support::tolerated::{Action, BURST, Kind, beyond_bounds, schedule};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
@@ -161,7 +161,7 @@ async fn run_schedule(
     loop {
         let actions = match plan.exceeds {
             true => beyond_bounds(plan.ttl),
-            false => schedule(plan.ttl, &kinds, &mut |below| random.gen_range(0..below)),
+            false => schedule(plan.ttl, &kinds, &mut |below| random.random_range(0..below)),
         };
         let mut unplanned = Duration::ZERO;
         for action in actions {

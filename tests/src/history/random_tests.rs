@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
-use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::judge::{Expected, judge, lease_set};
@@ -40,21 +40,21 @@ impl CorrectCluster {
     }
 
     fn operation(&mut self, i: u32) {
-        self.now += self.random.gen_range(1..20);
+        self.now += self.random.random_range(1..20);
         // Operations overlap, as each may begin long before its moment and end long after.
-        let (invoke, ret) = (self.now - self.random.gen_range(0..60), self.now + self.random.gen_range(0..60));
-        let set = SETS[self.random.gen_range(0..2)];
-        if self.random.gen_bool(0.4) {
+        let (invoke, ret) = (self.now - self.random.random_range(0..60), self.now + self.random.random_range(0..60));
+        let set = SETS[self.random.random_range(0..2)];
+        if self.random.random_bool(0.4) {
             let (version, value) = self.sets.get(set).cloned().unwrap_or_default();
             let read = Record::begin(op::READ, i, "c", set, invoke);
             self.records.push(read.done(ret, json!({ "version": version, "value": value })).at(Some(self.revision)));
             return;
         }
         let value = format!("w{i}");
-        let is_once = self.random.gen_bool(0.3);
-        let chosen = if is_once || self.random.gen_bool(0.7) { vec![set] } else { SETS.to_vec() };
+        let is_once = self.random.random_bool(0.3);
+        let chosen = if is_once || self.random.random_bool(0.7) { vec![set] } else { SETS.to_vec() };
         let heads: Vec<u64> = chosen.iter().map(|set| self.sets.get(set).map_or(0, |head| head.0)).collect();
-        let refused = !is_once && chosen.len() == 1 && self.random.gen_bool(0.2);
+        let refused = !is_once && chosen.len() == 1 && self.random.random_bool(0.2);
         let parts = chosen.iter().zip(&heads).map(|(set, head)| match is_once {
             true => json!({ "set": set }),
             false => json!({ "set": set, "upon": head + u64::from(refused) }),
@@ -66,12 +66,12 @@ impl CorrectCluster {
             self.records.push(record.failed(ret, json!({ "current": heads[0] })));
             return;
         }
-        let is_unknown = self.random.gen_bool(0.15);
-        if is_unknown && self.random.gen_bool(0.5) {
+        let is_unknown = self.random.random_bool(0.15);
+        if is_unknown && self.random.random_bool(0.5) {
             self.records.push(record);
             return;
         }
-        self.revision += self.random.gen_range(1..3);
+        self.revision += self.random.random_range(1..3);
         let mut versions = Vec::new();
         for (part, (set, head)) in chosen.iter().zip(&heads).enumerate() {
             versions.push(head + 1);
@@ -92,7 +92,7 @@ impl CorrectCluster {
             let mut after = 0;
             let mut left = self.events.as_slice();
             while !left.is_empty() {
-                let mut count = self.random.gen_range(1..=left.len());
+                let mut count = self.random.random_range(1..=left.len());
                 // Whole entries only.
                 while count < left.len() && left[count]["revision"] == left[count - 1]["revision"] {
                     count += 1;
@@ -110,10 +110,10 @@ impl CorrectCluster {
     fn leases(&mut self) {
         let mut elements = Vec::new();
         for client in 0..20 {
-            self.revision += self.random.gen_range(1..5);
+            self.revision += self.random.random_range(1..5);
             let token = self.revision;
-            let from = self.now + self.random.gen_range(1..5);
-            let to = from + self.random.gen_range(0..50);
+            let from = self.now + self.random.random_range(1..5);
+            let to = from + self.random.random_range(0..50);
             let kind = [op::HOLD, op::INSTANCE][client as usize % 2];
             let object = ["job", "pay"][client as usize % 2];
             let set = lease_set(object);
@@ -136,7 +136,7 @@ impl CorrectCluster {
         for member in ["h1", "h2"] {
             for (i, event) in set_events.iter().enumerate() {
                 // Members may leave out what is no longer the newest.
-                if i + 1 < set_events.len() && self.random.gen_bool(0.3) {
+                if i + 1 < set_events.len() && self.random.random_bool(0.3) {
                     continue;
                 }
                 self.now += 1;
@@ -214,7 +214,7 @@ const MUTATIONS: &[(&str, &str, Mutation)] = &[
     ("an element that is lost", "lock-set", |records, random| {
         let last = records.iter().position(|record| record.op == op::FINAL).expect("there is an end");
         let elements = records[last].output["elements"].as_array_mut().expect("a list");
-        elements.remove(random.gen_range(0..elements.len()));
+        elements.remove(random.random_range(0..elements.len()));
         true
     }),
     ("a request that counts twice", "once", |records, random| {
@@ -236,7 +236,7 @@ const MUTATIONS: &[(&str, &str, Mutation)] = &[
     ("an event that a watcher misses", "watch", |records, random| {
         let Some(i) = pick(records, random, |record| record.op == op::EVENT) else { return false };
         let events = records[i].output["events"].as_array_mut().expect("a list");
-        events.remove(random.gen_range(0..events.len()));
+        events.remove(random.random_range(0..events.len()));
         true
     }),
     ("a grant that no watcher receives", "watch", |records, random| {
@@ -251,7 +251,7 @@ const MUTATIONS: &[(&str, &str, Mutation)] = &[
     ("an event that comes twice", "watch", |records, random| {
         let Some(i) = pick(records, random, |record| record.op == op::EVENT) else { return false };
         let events = records[i].output["events"].as_array_mut().expect("a list");
-        let duplicate = events[random.gen_range(0..events.len())].clone();
+        let duplicate = events[random.random_range(0..events.len())].clone();
         events.push(duplicate);
         true
     }),
@@ -305,7 +305,7 @@ fn the_search_agrees_with_the_revisions() {
             && let Some(i) = pick(&records, &mut random, |record| record.op == op::READ)
         {
             records[i].output =
-                json!({ "version": random.gen_range(0..4), "value": format!("w{}", random.gen_range(0..14)) });
+                json!({ "version": random.random_range(0..4), "value": format!("w{}", random.random_range(0..14)) });
         }
         // Leave out the unacknowledged writes whose revision no client learned.
         records.retain(|record| record.outcome != Outcome::Unknown || record.op == op::READ);

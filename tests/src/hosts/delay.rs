@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{CWD, FileType, Mode, OFlags, makedev, mknodat};
 
@@ -140,7 +140,7 @@ impl DelayQueue {
         if self.bytes + frame.len() > QUEUED_BYTES_MAX {
             return;
         }
-        let more = random.gen_range(0..=latency.jitter.as_nanos() as u64);
+        let more = random.random_range(0..=latency.jitter.as_nanos() as u64);
         // One path, so frames are never reordered.
         self.last = self.last.max(now + latency.least.as_nanos() as u64 + more);
         self.bytes += frame.len();

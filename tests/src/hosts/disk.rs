@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use leaseward_test_support::system_command;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, statvfs};
 use tokio::time::Instant;
 
@@ -198,8 +198,8 @@ fn flush_random_pages(dir: &Path, random: &mut SmallRng) {
         {
             let mut at = 0;
             while at < meta.len() {
-                let run = PAGE * random.gen_range(1..=RUN_PAGES_MAX);
-                if random.gen_bool(0.5) {
+                let run = PAGE * random.random_range(1..=RUN_PAGES_MAX);
+                if random.random_bool(0.5) {
                     // Starts the writeback of the dirty pages in this range.
                     fadvise(&file, at, NonZeroU64::new(run), Advice::DontNeed).ok();
                 }

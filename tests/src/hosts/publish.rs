@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Child, Stdio};
 
-use rand::RngCore as _;
+use rand::Rng as _;
 
 use super::Hosts;
 
@@ -15,7 +15,7 @@ impl Hosts {
     #[must_use]
     pub fn publish_random(&self, host: usize, bytes: usize) -> Child {
         let (dir, mut content) = (self.dir().join("random"), vec![0; bytes]);
-        rand::thread_rng().fill_bytes(&mut content);
+        rand::rng().fill_bytes(&mut content);
         fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join("file"), content)).expect("the file is written");
         let mut publish = self.cli_command(&["config", "publish", "random", "--yes", "--from"]);
         publish.arg(dir).env("LEASEWARD_ADDR", self.all_apis()[host].to_string());

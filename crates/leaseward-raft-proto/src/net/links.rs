@@ -298,7 +298,7 @@ mod tests {
     use crate::net::listener::{self, Serve};
     use crate::net::transport::Transport;
     use crate::net::wire::Welcome;
-    use crate::stored::{Entry, LogPosition, Payload};
+    use crate::stored::{Entry, LogPosition, Payload, Vote};
 
     /// Records the connection of each request.
     #[derive(Default)]
@@ -334,7 +334,7 @@ mod tests {
             for count in [0, 10, 10_000] {
                 let entry =
                     |index| Entry { position: LogPosition { term: 1, node: 1, index }, payload: Payload::Blank };
-                let (vote, entries) = (openraft::Vote::new_committed(1, 1).into(), (0..count).map(entry).collect());
+                let (vote, entries) = (Vote { term: 1, node: 1, committed: true }, (0..count).map(entry).collect());
                 let append = RpcRequest::Append { vote, previous: None, entries, committed: None };
                 links.call(2, &address, Purpose::Control, &append, Duration::from_secs(20)).await.unwrap();
             }

@@ -5,6 +5,7 @@ mod admission;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 
 use leaseward_os::TaskSet;
 use leaseward_state::Code;
@@ -300,7 +301,7 @@ async fn exchange<S: Serve>(
         let on_consensus_runtime = is_consensus(&request);
 
         // Boxed, because spawning would copy this large future several times.
-        let respond = Box::pin(async move {
+        let mut respond = Box::pin(async move {
             if !on_consensus_runtime {
                 Executor::scheduled().await;
             }
@@ -314,11 +315,13 @@ async fn exchange<S: Serve>(
             responses.send(bytes).await.ok();
             drop((permit, reservation, in_progress));
         });
-        if on_consensus_runtime {
-            tasks.spawn(respond)
-        } else {
-            general.enter(|| tasks.spawn(respond))
-        };
+        // The first poll hands an append to the core, so appends reach it in their order. Most other consensus requests
+        // finish in that poll, and need no task.
+        if !on_consensus_runtime {
+            general.enter(|| tasks.spawn(respond));
+        } else if respond.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            tasks.spawn(respond);
+        }
     }
 }
 

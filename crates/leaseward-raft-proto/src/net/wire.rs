@@ -520,7 +520,7 @@ pub enum RpcResponse {
 }
 
 /// The result of an append.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Appended {
     /// All entries are durable in the follower's log.
     Success,
@@ -530,4 +530,6 @@ pub enum Appended {
     Conflict,
     /// The follower knows a newer vote. The sender must step down.
     HigherVote(Vote),
+    /// As [`Appended::Conflict`], with positions that the follower's log has, up to its last. Since feature level 31.
+    ConflictWithHint(Vec<LogPosition>),
 }

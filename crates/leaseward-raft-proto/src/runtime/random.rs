@@ -1,10 +1,11 @@
 //! Seedable randomness for elections and retries, so that a simulation can replay them.
 
 use std::cell::RefCell;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng, TryRng};
 
 thread_local! {
     static SEEDED: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
@@ -19,28 +20,19 @@ pub fn seed(seed: u64) {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Source;
 
-impl RngCore for Source {
-    fn next_u32(&mut self) -> u32 {
-        self.next_u64() as u32
+impl TryRng for Source {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok(self.next_u64() as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        SEEDED.with(|rng| match &mut *rng.borrow_mut() {
-            Some(rng) => rng.next_u64(),
-            None => rand::thread_rng().next_u64(),
-        })
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(SEEDED.with_borrow_mut(|seeded| seeded.as_mut().map_or_else(rand::random, Rng::next_u64)))
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        for chunk in bytes.chunks_mut(8) {
-            let word = self.next_u64().to_le_bytes();
-            chunk.copy_from_slice(&word[..chunk.len()]);
-        }
-    }
-
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), rand::Error> {
-        self.fill_bytes(bytes);
-        Ok(())
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        rand::rand_core::utils::fill_bytes_via_next_word(bytes, || self.try_next_u64())
     }
 }
 
@@ -53,5 +45,5 @@ pub fn unique() -> u128 {
 /// Returns a duration between the two.
 #[must_use]
 pub fn between(low: Duration, high: Duration) -> Duration {
-    Source.gen_range(low..=high.max(low))
+    Source.random_range(low..=high.max(low))
 }

@@ -1,10 +1,7 @@
 //! Converts between the stored types and openraft's.
 
 use super::{Entry, LogPosition, Membership, Payload, StoredMembership, Vote};
-use crate::types::{Batch, NodeId, NodeInfo, TypeConfig};
-
-type RaftLogId = openraft::LogId<NodeId>;
-type RaftMembership = openraft::Membership<NodeId, NodeInfo>;
+use crate::types::{Batch, LeaderId, RaftEntry, RaftLogId, RaftMembership, RaftStoredMembership, RaftVote};
 
 impl From<RaftLogId> for LogPosition {
     fn from(id: RaftLogId) -> Self {
@@ -14,17 +11,17 @@ impl From<RaftLogId> for LogPosition {
 
 impl From<LogPosition> for RaftLogId {
     fn from(position: LogPosition) -> Self {
-        Self::new(openraft::CommittedLeaderId::new(position.term, position.node), position.index)
+        Self::new(LeaderId { term: position.term, node_id: position.node }, position.index)
     }
 }
 
-impl From<openraft::Vote<NodeId>> for Vote {
-    fn from(vote: openraft::Vote<NodeId>) -> Self {
+impl From<RaftVote> for Vote {
+    fn from(vote: RaftVote) -> Self {
         Self { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
     }
 }
 
-impl From<Vote> for openraft::Vote<NodeId> {
+impl From<Vote> for RaftVote {
     fn from(vote: Vote) -> Self {
         if vote.committed { Self::new_committed(vote.term, vote.node) } else { Self::new(vote.term, vote.node) }
     }
@@ -40,31 +37,28 @@ impl From<&RaftMembership> for Membership {
 }
 
 impl From<Membership> for RaftMembership {
-    fn from(membership: Membership) -> Self {
-        Self::new(membership.voters, membership.nodes)
+    fn from(Membership { voters, mut nodes }: Membership) -> Self {
+        for id in voters.iter().flatten() {
+            nodes.entry(*id).or_default();
+        }
+        Self::new(voters, nodes).expect("each voter is a node")
     }
 }
 
-impl From<&openraft::StoredMembership<NodeId, NodeInfo>> for StoredMembership {
-    fn from(stored: &openraft::StoredMembership<NodeId, NodeInfo>) -> Self {
+impl From<&RaftStoredMembership> for StoredMembership {
+    fn from(stored: &RaftStoredMembership) -> Self {
         Self { at: stored.log_id().map(Into::into), membership: stored.membership().into() }
     }
 }
 
-impl From<StoredMembership> for openraft::StoredMembership<NodeId, NodeInfo> {
+impl From<StoredMembership> for RaftStoredMembership {
     fn from(stored: StoredMembership) -> Self {
         Self::new(stored.at.map(Into::into), stored.membership.into())
     }
 }
 
-impl From<&openraft::Entry<TypeConfig>> for Entry {
-    fn from(entry: &openraft::Entry<TypeConfig>) -> Self {
-        entry.clone().into()
-    }
-}
-
-impl From<openraft::Entry<TypeConfig>> for Entry {
-    fn from(entry: openraft::Entry<TypeConfig>) -> Self {
+impl From<RaftEntry> for Entry {
+    fn from(entry: RaftEntry) -> Self {
         let payload = match entry.payload {
             openraft::EntryPayload::Blank => Payload::Blank,
             openraft::EntryPayload::Normal(Batch { at, elapsed, requests }) => {
@@ -76,7 +70,7 @@ impl From<openraft::Entry<TypeConfig>> for Entry {
     }
 }
 
-impl From<Entry> for openraft::Entry<TypeConfig> {
+impl From<Entry> for RaftEntry {
     fn from(entry: Entry) -> Self {
         let payload = match entry.payload {
             Payload::Blank => openraft::EntryPayload::Blank,

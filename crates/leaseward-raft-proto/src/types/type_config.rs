@@ -1,12 +1,9 @@
-//! Instantiates openraft with Leaseward's types and runtime.
+//! Instantiates openraft with Leaseward's types.
 
-use std::time::Duration;
+use std::fmt;
 
-use openraft::raft::VoteResponse;
-use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
-
+use super::async_runtime::Runtime;
 use super::{Batch, BatchReplies, NodeId, NodeInfo, SnapshotFile};
-use crate::limits::VOTE_WITHIN;
 
 openraft::declare_raft_types!(
     /// How openraft is instantiated.
@@ -15,75 +12,36 @@ openraft::declare_raft_types!(
         R = BatchReplies,
         NodeId = NodeId,
         Node = NodeInfo,
-        Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = SnapshotFile,
         AsyncRuntime = Runtime,
 );
 
-/// openraft's consensus core.
-pub type Raft = openraft::Raft<TypeConfig>;
-
 /// The metrics that the core publishes.
-pub type Metrics = openraft::RaftMetrics<NodeId, NodeInfo>;
+pub type Metrics = openraft::RaftMetrics<TypeConfig>;
 
-/// Tokio, with a source of randomness that a simulation may seed.
-#[derive(Debug, Default, PartialEq, Eq, Clone, Copy, PartialOrd, Ord)]
-pub struct Runtime;
+/// A term with its candidate or leader.
+pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 
-type Tokio = TokioRuntime;
+/// openraft's form of a log position.
+pub type RaftLogId = openraft::LogId<LeaderId>;
 
-/// Returns whether `R` is the result of a vote request, which needs a longer timeout. openraft uses one setting for
-/// that timeout and for how long a follower protects its leader. On disks that take longer than that to persist a vote,
-/// no leader would ever be elected.
-fn is_vote<R>() -> bool {
-    std::any::type_name::<R>().contains(std::any::type_name::<VoteResponse<NodeId>>())
-}
+/// openraft's form of a vote.
+pub type RaftVote = openraft::Vote<LeaderId>;
 
-impl AsyncRuntime for Runtime {
-    type JoinError = <Tokio as AsyncRuntime>::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::JoinHandle<T>;
-    type Sleep = <Tokio as AsyncRuntime>::Sleep;
-    type Instant = <Tokio as AsyncRuntime>::Instant;
-    type TimeoutError = <Tokio as AsyncRuntime>::TimeoutError;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = <Tokio as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = crate::runtime::random::Source;
-    type OneshotSender<T: OptionalSend> = <Tokio as AsyncRuntime>::OneshotSender<T>;
-    type OneshotReceiver<T: OptionalSend> = <Tokio as AsyncRuntime>::OneshotReceiver<T>;
-    type OneshotReceiverError = <Tokio as AsyncRuntime>::OneshotReceiverError;
+/// openraft's form of a membership.
+pub type RaftMembership = openraft::Membership<NodeId, NodeInfo>;
 
-    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
-    where
-        T: Future + OptionalSend + 'static,
-        T::Output: OptionalSend + 'static,
-    {
-        leaseward_os::spawn(future)
-    }
+/// openraft's form of a membership with the entry that made it.
+pub type RaftStoredMembership = openraft::StoredMembership<LeaderId, RaftMembership>;
 
-    fn sleep(duration: Duration) -> Self::Sleep {
-        Tokio::sleep(duration)
-    }
+/// openraft's form of an entry.
+pub type RaftEntry = openraft::Entry<LeaderId, openraft::EntryPayload<Batch, RaftMembership>>;
 
-    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        Tokio::sleep_until(deadline)
-    }
+/// A snapshot's file, with the position and the membership that it covers.
+pub type RaftSnapshot = openraft::Snapshot<LeaderId, RaftMembership, SnapshotFile>;
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        Tokio::timeout(if is_vote::<R>() { duration.max(VOTE_WITHIN) } else { duration }, future)
-    }
-
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        Tokio::timeout_at(deadline, future)
-    }
-
-    fn is_panic(join_error: &Self::JoinError) -> bool {
-        Tokio::is_panic(join_error)
-    }
-
-    fn thread_rng() -> Self::ThreadLocalRng {
-        crate::runtime::random::Source
-    }
-
-    fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
-        Tokio::oneshot()
+/// For openraft's log lines. The commands may hold secrets.
+impl fmt::Display for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} commands", self.requests.len())
     }
 }

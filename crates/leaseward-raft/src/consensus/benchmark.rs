@@ -1,6 +1,4 @@
-//! Lets the benchmark of the state machine apply entries without naming openraft.
-
-use openraft::storage::RaftStateMachine;
+//! Lets the benchmark of the state machine apply entries.
 
 use crate::consensus::state_machine::StateMachine;
 use crate::stored::Entry;
@@ -14,5 +12,5 @@ use crate::{BoxedFuture, codec};
 pub fn apply_encoded<'a>(machine: &'a mut StateMachine, bytes: &[u8]) -> BoxedFuture<'a, BatchReplies> {
     let entry: Entry = codec::decode("entry", bytes).expect("the bytes are an entry");
     machine.applies_inline = true;
-    Box::pin(async { machine.apply(vec![entry.into()]).await.expect("applying cannot fail").remove(0) })
+    Box::pin(async { machine.apply_all(vec![entry]).await.remove(0) })
 }

@@ -19,16 +19,18 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use leaseward_os::spawn;
 use leaseward_state::{SessionId, Term};
+use openraft::ServerState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use crate::consensus::Raft;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::peer_acks::PeerTracker;
 use crate::limits::{CONFIRM_TIMEOUT, RENEWALS_WAITING_MAX, ROUND_SESSIONS_MAX};
 use crate::net::links::Links;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::stored::{Membership, Vote};
-use crate::types::{NodeId, Raft};
+use crate::types::NodeId;
 
 /// A caller that waits for a round.
 pub(crate) struct Waiter {
@@ -173,7 +175,9 @@ impl Rounds {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let vote = Vote::from(metrics.vote);
-        let leads = vote.committed && vote.node == self.node && self.log.promised_vote().allows(&vote);
+        // After a restart, the vote of a former leader still looks granted.
+        let is_elected = metrics.state == ServerState::Leader && vote.committed && vote.node == self.node;
+        let leads = is_elected && self.log.promised_vote().allows(&vote);
         let membership = metrics.membership_config.membership();
         leads.then(|| (vote, membership.into()))
     }

@@ -16,12 +16,13 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use leaseward_state::rules::SafetyRule;
-use openraft::ServerState;
+use openraft::{Instant as _, ServerState};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
+use crate::consensus::Raft;
 use crate::consensus::confirm::is_quorum;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::workers::Workers;
@@ -32,7 +33,7 @@ use crate::rules::{Rule, broken};
 use crate::runtime::random;
 use crate::settings::Timing;
 use crate::stored::{LogPosition, Membership, Vote};
-use crate::types::{Metrics, NodeId, Raft};
+use crate::types::{Metrics, NodeId};
 
 /// The timeout of a pre-vote, unless the election timeout is longer.
 const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -173,6 +174,15 @@ pub(crate) fn has_other_voters(node: NodeId, membership: &Membership) -> bool {
     voters.contains(&node) && voters.len() > 1
 }
 
+/// Returns how long ago a leader sent the latest message that a quorum has acknowledged. A follower has one heartbeat in
+/// flight, so a healthy leader's age reaches two round trips.
+pub(crate) fn quorum_ack_age(leader: &Metrics) -> Option<Duration> {
+    match leader.membership_config.voter_ids().eq([leader.id]) {
+        true => Some(Duration::ZERO),
+        false => leader.last_quorum_acked.map(|at| at.into_inner().elapsed()),
+    }
+}
+
 /// What the election task needs.
 #[derive(Clone)]
 pub(crate) struct Elections {
@@ -207,8 +217,8 @@ impl Elections {
         let is_own_leader = candidate.is_some() && candidate == metrics.current_leader && term > metrics.current_term;
         if metrics.state == ServerState::Leader {
             // A leader that a quorum still follows is no reason for an election.
-            let time_limit = (self.timing.election_min + self.links.longest_round_trip()).as_millis() as u64;
-            if metrics.millis_since_quorum_ack.is_some_and(|millis| millis < time_limit) {
+            let time_limit = self.timing.election_min + 2 * self.links.longest_round_trip();
+            if quorum_ack_age(&metrics).is_some_and(|age| age < time_limit) {
                 return false;
             }
         } else if !is_own_leader && !has_lost_leader {
@@ -284,7 +294,7 @@ impl Elections {
                 self.leader_contact.defer_campaign(self.links.longest_round_trip());
             } else if would_win && has_no_leader() {
                 info!("starting an election: a quorum has no leader");
-                if self.raft.trigger().elect().await.is_err() {
+                if self.raft.trigger().elect(false).await.is_err() {
                     return;
                 }
                 // The core reports the lost leader until its own vote is durable.

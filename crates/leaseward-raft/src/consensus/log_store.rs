@@ -2,13 +2,12 @@
 //! read from the segments.
 //!
 //! Invariants:
-//! - An entry is reported as flushed after its sync, except on a leader (`log_sync.rs`). It is readable at once.
+//! - An entry is reported as flushed after its sync. It can be replicated at once, but is applied only after its sync, so
+//!   no stored state or snapshot is ahead of the log.
 //! - [`PromisedVote`] is raised before a vote is written, so an older term is never confirmed after a newer vote may
 //!   have been granted (rule R2).
 //! - The acknowledgement time is recorded before an entry is written, and before a confirmation is granted (rule
 //!   R4).
-
-#![expect(clippy::result_large_err, reason = "openraft's error type, in openraft's signatures")]
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -17,11 +16,10 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use futures_util::{Stream, stream};
 use leaseward_state::{Code, SessionId};
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{
-    AnyError, ErrorSubject, ErrorVerb, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
-};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use crate::codec;
@@ -32,10 +30,7 @@ use crate::limits::{APPEND_BYTES_MAX, BATCH_BYTES_MAX, ENTRY_CACHE_BYTES};
 use crate::rules::{Rule, broken};
 use crate::storage::wal::{EntryLocation, Record, RecordKind, Recovered, Writer, read_entry};
 use crate::stored::{Entry, LogPosition, Vote};
-use crate::types::{NodeId, TypeConfig};
-
-type Failure = StorageError<NodeId>;
-type RaftEntry = openraft::Entry<TypeConfig>;
+use crate::types::{RaftEntry, RaftLogId, RaftVote, TypeConfig};
 
 /// The entries that are also kept decoded. A healthy follower is no further behind.
 const DECODED_ENTRIES: u64 = 8;
@@ -108,30 +103,6 @@ struct Index {
     next_stamp: u64,
 }
 
-/// Reads positions that are spread over a log.
-#[derive(Clone, Default)]
-pub(crate) struct LogSamples(Arc<Mutex<Index>>);
-
-impl LogSamples {
-    /// Returns the positions of the last entry, and of those 1, 2, 4, 8 and so on before it.
-    pub(crate) fn read(&self) -> Vec<LogPosition> {
-        let slots = &self.0.lock().expect("lock is not poisoned").slots;
-        let last = slots.last_key_value().map_or(0, |(index, _)| *index);
-        let distances = std::iter::successors(Some(0_u64), |distance| Some(distance.checked_mul(2)?.max(1)));
-        distances.map_while(|distance| Some(slots.get(&last.checked_sub(distance)?)?.position)).collect()
-    }
-
-    /// Returns those of a log with these positions.
-    #[cfg(test)]
-    pub(crate) fn of(positions: impl Iterator<Item = LogPosition>) -> Self {
-        let slot = |position| Slot { position, stamp: 0, bytes: None, decoded: None, location: None };
-        Self(Arc::new(Mutex::new(Index {
-            slots: positions.map(|at| (at.index, slot(at))).collect(),
-            ..Index::default()
-        })))
-    }
-}
-
 /// The log, shared by openraft's core and its readers.
 #[derive(Clone)]
 pub struct LogStore {
@@ -189,25 +160,15 @@ impl LogStore {
         self.promised_vote.clone()
     }
 
-    /// Marks this node as not elected before the core starts, if it was the leader when it stopped. Returns whether it
-    /// was.
-    ///
-    /// openraft would let it continue to lead in the same term. If its disk lost entries that a follower has and that
-    /// were not known to be committed, it would write different entries at the same positions, and that follower would
-    /// apply the old ones (`docs/design/consensus.md`).
-    pub(crate) fn resign(&self, node: NodeId) -> bool {
-        let mut index = self.lock();
-        index.vote.as_mut().filter(|vote| vote.node == node).is_some_and(|vote| std::mem::take(&mut vote.committed))
+    /// Returns the newest vote on the disk.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.lock().vote
     }
 
-    /// Returns for how long a write has been waiting for the disk; zero if none waits.
+    /// Returns for how long the disk has had writes, and finished none.
     #[must_use]
     pub fn waits_for_disk(&self) -> Duration {
         self.sync.waited()
-    }
-
-    pub(crate) fn samples(&self) -> LogSamples {
-        LogSamples(Arc::clone(&self.index))
     }
 
     pub(crate) fn sync(&self) -> &LogSync {
@@ -257,11 +218,11 @@ impl LogStore {
     /// with the committed entries or ends before them, so all of its entries are discarded.
     ///
     /// A received snapshot is stored before its sender's vote. So this also raises an older vote to the leader of that
-    /// entry. Otherwise a deposed leader could resume its term, and append to the entries of a later one.
+    /// entry. Otherwise this node could follow a deposed leader, and append its entries to those of a later one.
     ///
     /// # Errors
     /// The log cannot be written.
-    pub async fn begin_after(&self, position: LogPosition) -> Result<(), Failure> {
+    pub async fn begin_after(&self, position: LogPosition) -> io::Result<()> {
         let mut log = self.clone();
         let vote = Vote { term: position.term, node: position.node, committed: false };
         if self.lock().vote.is_some_and(|own| (own.term, own.node) < (vote.term, vote.node)) {
@@ -277,9 +238,8 @@ impl LogStore {
         if has_entry {
             return Ok(());
         }
-        let after = LogId::from(LogPosition { index: position.index + 1, ..position });
         if last > Some(position.index) {
-            log.truncate(after).await?;
+            log.truncate_after(Some(position.into())).await?;
         }
         log.purge(position.into()).await
     }
@@ -300,12 +260,12 @@ impl LogStore {
     }
 
     /// Returns every entry from this index on, committed or not.
-    pub(crate) fn entries_from(&self, first: u64) -> Result<Vec<RaftEntry>, Failure> {
+    pub(crate) fn entries_from(&self, first: u64) -> io::Result<Vec<Entry>> {
         self.load_all(self.find((Bound::Included(first), Bound::Unbounded), usize::MAX))
     }
 
     /// Returns some of the next entries from this index on that are known to be committed.
-    pub(crate) async fn committed_from(&self, first: u64) -> Result<Vec<RaftEntry>, Failure> {
+    pub(crate) async fn committed_from(&self, first: u64) -> io::Result<Vec<Entry>> {
         let committed = self.lock().committed;
         match committed.filter(|committed| committed.index >= first) {
             Some(last) => self.read((Bound::Included(first), Bound::Included(last.index)), 4 * BATCH_BYTES_MAX).await,
@@ -319,11 +279,11 @@ impl LogStore {
 
     async fn write_and_wait(&self, record: Record) -> io::Result<()> {
         let ((done, wait), sync) = (oneshot::channel(), self.sync.clone());
-        sync.begin_record();
+        sync.begin(None);
         self.writer.write(
             vec![record],
             Box::new(move |outcome| {
-                sync.end_record();
+                sync.end(outcome.is_ok());
                 done.send(outcome.map(drop)).ok();
             }),
         );
@@ -331,7 +291,7 @@ impl LogStore {
     }
 
     /// Reads entries. The consensus thread itself only decodes a few that are in memory.
-    async fn read(&self, range: (Bound<u64>, Bound<u64>), max_bytes: usize) -> Result<Vec<RaftEntry>, Failure> {
+    async fn read(&self, range: (Bound<u64>, Bound<u64>), max_bytes: usize) -> io::Result<Vec<Entry>> {
         let slots = self.find(range, max_bytes);
         if slots.iter().all(|slot| slot.bytes.is_some())
             && slots.iter().map(Slot::size).sum::<usize>() <= BATCH_BYTES_MAX
@@ -354,39 +314,28 @@ impl LogStore {
         slots
     }
 
-    fn load_all(&self, slots: Vec<Slot>) -> Result<Vec<RaftEntry>, Failure> {
+    fn load_all(&self, slots: Vec<Slot>) -> io::Result<Vec<Entry>> {
         slots.into_iter().map(|slot| self.load(slot)).collect()
     }
 
-    fn load(&self, Slot { bytes, decoded, location, .. }: Slot) -> Result<RaftEntry, Failure> {
+    fn load(&self, Slot { bytes, decoded, location, .. }: Slot) -> io::Result<Entry> {
         if let Some(entry) = decoded {
-            return Ok(Entry::clone(&entry).into());
+            return Ok(Entry::clone(&entry));
         }
 
-        let read_failed = |error: io::Error| failure(ErrorSubject::Logs, ErrorVerb::Read, &error);
         let bytes = match (bytes, location) {
             (Some(bytes), _) => bytes,
-            (None, Some(location)) => {
-                let file = self.writer.file(location.segment).ok_or_else(|| {
-                    read_failed(io::Error::other(format!("log segment {} is missing", location.segment)))
-                })?;
-                let bytes = read_entry(&*file, location.offset, location.length as usize);
-                let with_context = |error: io::Error| {
-                    io::Error::new(error.kind(), format!("{error}, in log segment {}", location.segment))
-                };
-                Arc::new(bytes.map_err(with_context).map_err(read_failed)?)
+            (None, Some(EntryLocation { segment, offset, length })) => {
+                let file = self.writer.file(segment);
+                let file = file.ok_or_else(|| io::Error::other(format!("log segment {segment} is missing")))?;
+                let with_context =
+                    |error: io::Error| io::Error::new(error.kind(), format!("{error}, in log segment {segment}"));
+                Arc::new(read_entry(&*file, offset, length as usize).map_err(with_context)?)
             }
-            (None, None) => return Err(read_failed(io::Error::other("a log entry is neither in memory nor on disk"))),
+            (None, None) => return Err(io::Error::other("a log entry is neither in memory nor on disk")),
         };
-
-        let entry: Entry =
-            codec::decode("entry", &bytes).map_err(|error| read_failed(io::Error::other(error.to_string())))?;
-        Ok(entry.into())
+        codec::decode("entry", &bytes).map_err(|error| io::Error::other(error.to_string()))
     }
-}
-
-fn failure(subject: ErrorSubject<NodeId>, verb: ErrorVerb, error: &(impl std::error::Error + 'static)) -> Failure {
-    StorageError::IO { source: StorageIOError::new(subject, verb, AnyError::new(error)) }
 }
 
 impl Index {
@@ -439,75 +388,82 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<RaftEntry>, Failure> {
-        self.read((range.start_bound().cloned(), range.end_bound().cloned()), usize::MAX).await
+    ) -> io::Result<Vec<RaftEntry>> {
+        let entries = self.read((range.start_bound().cloned(), range.end_bound().cloned()), usize::MAX).await?;
+        Ok(entries.into_iter().map(Into::into).collect())
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, Failure> {
-        self.read((Bound::Included(start), Bound::Excluded(end)), APPEND_BYTES_MAX).await
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
+        let entries = self.read((Bound::Included(start), Bound::Excluded(end)), APPEND_BYTES_MAX).await?;
+        Ok(entries.into_iter().map(Into::into).collect())
+    }
+
+    /// openraft reads the entries to apply through this stream, whether or not they are flushed.
+    async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: R,
+    ) -> impl Stream<Item = io::Result<RaftEntry>> + OptionalSend {
+        let read = async {
+            let entries = self.try_get_log_entries(range).await?;
+            if let Some(last) = entries.last() {
+                self.sync.synced(last.log_id.index).await?;
+            }
+            Ok(entries)
+        };
+        let (entries, error) = read.await.map_or_else(|error| (Vec::new(), Some(error)), |entries| (entries, None));
+        stream::iter(entries.into_iter().map(Ok).chain(error.map(Err)))
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<RaftVote>> {
+        Ok(self.vote().map(Into::into))
     }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, Failure> {
-        let index = self.lock();
-        let purged: Option<LogId<NodeId>> = index.purged.map(Into::into);
-        let last = index.slots.last_key_value().map(|(_, slot)| slot.position.into());
-        Ok(LogState { last_purged_log_id: purged, last_log_id: last.or(purged) })
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        let purged = self.lock().purged;
+        Ok(LogState { last_purged_log_id: purged.map(Into::into), last_log_id: self.last().map(Into::into) })
     }
 
     async fn get_log_reader(&mut self) -> Self {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &openraft::Vote<NodeId>) -> Result<(), Failure> {
+    async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
         let vote = Vote::from(*vote);
         // Rule R2: raise the promise first. Once the vote is on disk it may elect a new leader, and by then this node
         // must have stopped confirming the old one.
         self.promised_vote.raise(vote);
-        self.write_and_wait(Record::new(RecordKind::Vote, codec::encode(&vote)))
-            .await
-            .map_err(|error| failure(ErrorSubject::Vote, ErrorVerb::Write, &error))?;
+        self.write_and_wait(Record::new(RecordKind::Vote, codec::encode(&vote))).await?;
         self.lock().vote = Some(vote);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<openraft::Vote<NodeId>>, Failure> {
-        Ok(self.lock().vote.map(Into::into))
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> Result<(), Failure> {
+    async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
         let committed: Option<LogPosition> = committed.map(Into::into);
         self.lock().committed = committed;
         self.writer.write_lazily(Record::new(RecordKind::Committed, codec::encode(&committed)));
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId<NodeId>>, Failure> {
+    async fn read_committed(&mut self) -> io::Result<Option<RaftLogId>> {
         Ok(self.lock().committed.map(Into::into))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), Failure>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
 
-        // Wait for the previous append. Then decide whether the flush may be reported before the sync, which is safe
-        // only for a leader's own entries (see `log_sync.rs`).
-        let may_overlap = self.sync.begin(&entries).await;
-        let may_overlap = may_overlap.map_err(|error| failure(ErrorSubject::Logs, ErrorVerb::Write, &error))?;
-        let leader = self.lock().vote.map(|vote| (vote.term, vote.node));
-        let is_early =
-            may_overlap && entries.iter().all(|entry| Some((entry.position.term, entry.position.node)) == leader);
-
         // Rule R4: record the acknowledgement before it can count. The core promises a newer vote only after this call.
         self.last_ack.give_for(&entries);
+        self.sync.begin(entries.first().map(|entry| entry.position.index));
 
-        // Index the entries before any report, because openraft may read them as soon as it has one.
+        // openraft may read the entries as soon as this call returns.
         let mut records = Vec::new();
         let mut stamps = Vec::new();
         {
@@ -520,15 +476,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             index.shrink();
         }
 
-        // An early report lets replication run during the local sync. The network layer holds the followers'
-        // acknowledgements until that sync ends, so nothing commits sooner.
-        let mut callback = Some(callback);
-        if let Some(callback) = callback.take_if(|_| is_early) {
-            callback.log_io_completed(Ok(()));
-        }
-
         // The writer thread calls `on_written` after the sync. An entry can be evicted from memory once it has a
-        // location. `sync.end` precedes the report, so that the core's next append does not wait for this one.
+        // location.
         let (shared, sync) = (Arc::clone(&self.index), self.sync.clone());
         let on_written = move |outcome: io::Result<Vec<EntryLocation>>| {
             let mut index = shared.lock().expect("lock is not poisoned");
@@ -539,37 +488,32 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             });
             drop(index);
             sync.end(outcome.is_ok());
-            if let Some(callback) = callback {
-                callback.log_io_completed(outcome);
-            }
+            callback.io_completed(outcome);
         };
         self.writer.write(records, Box::new(on_written));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId<NodeId>) -> Result<(), Failure> {
+    async fn truncate_after(&mut self, last: Option<RaftLogId>) -> io::Result<()> {
+        let first = last.map_or(0, |last| last.index + 1);
         {
             let mut index = self.lock();
             // `divergence.rs` stops the node before this. openraft itself checks only in debug builds.
-            if index.committed.is_some_and(|committed| log_id.index <= committed.index) && !broken(Rule::Committed) {
-                let error = io::Error::other(format!(
-                    "{}: refused to truncate committed entry {}",
-                    Code::Diverged,
-                    log_id.index
-                ));
-                return Err(failure(ErrorSubject::Logs, ErrorVerb::Delete, &error));
+            if index.committed.is_some_and(|committed| first <= committed.index) && !broken(Rule::Committed) {
+                return Err(io::Error::other(format!(
+                    "{}: refused to truncate committed entry {first}",
+                    Code::Diverged
+                )));
             }
-            let removed = index.slots.split_off(&log_id.index);
+            let removed = index.slots.split_off(&first);
             index.removed(&removed);
         }
 
         // Wait for the disk, so that a restart cannot bring the removed entries back.
-        self.write_and_wait(Record::new(RecordKind::TruncateFrom, codec::encode(&log_id.index)))
-            .await
-            .map_err(|error| failure(ErrorSubject::Logs, ErrorVerb::Delete, &error))
+        self.write_and_wait(Record::new(RecordKind::TruncateFrom, codec::encode(&first))).await
     }
 
-    async fn purge(&mut self, log_id: LogId<NodeId>) -> Result<(), Failure> {
+    async fn purge(&mut self, log_id: RaftLogId) -> io::Result<()> {
         let position = LogPosition::from(log_id);
         {
             let mut index = self.lock();
@@ -580,9 +524,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
 
         // Delete segments only after the purge is durable. Otherwise a restart would find entries missing.
-        self.write_and_wait(Record::new(RecordKind::PurgeTo, codec::encode(&position)))
-            .await
-            .map_err(|error| failure(ErrorSubject::Logs, ErrorVerb::Delete, &error))?;
+        self.write_and_wait(Record::new(RecordKind::PurgeTo, codec::encode(&position))).await?;
         self.writer.purged();
         Ok(())
     }

@@ -1,135 +1,88 @@
-//! Tracks the append that waits for the disk, so that a leader can replicate an entry while it syncs it.
+//! Tracks the log's writes that wait for the disk.
 //!
-//! openraft 0.9 replicates an entry only after the log reports it as flushed, so a leader's log reports that early.
+//! openraft replicates, commits and applies an entry without waiting for the local disk. Rollback detection and recovery
+//! need more, so the log and the network layer wait here (`docs/design/consensus.md`).
 //!
-//! Invariants (`docs/design/consensus.md` has the argument):
-//! - Nothing commits before the leader's disk has it. A report is early only if a commit needs a follower, and the
-//!   network layer holds each follower's acknowledgement until [`LogSync::synced`].
-//! - A report is early only if this node would resign after a restart.
-//! - At most one append waits for the disk.
-//!
-//! The core also waits for the record of a vote, a truncation or a purge. Such a wait counts as a stall too, because no
-//! append begins meanwhile.
+//! Invariants:
+//! - The log's writes end in the order in which they begin.
+//! - After a failed write, no later one counts as durable.
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leaseward_state::rules::SafetyRule;
-use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::stored::{Entry, LogPosition, Payload};
-use crate::types::Metrics;
-
-/// The core's metrics. They are set later, because the core is created after its log and its network.
-pub(crate) type CoreMetrics = Arc<OnceLock<watch::Receiver<Metrics>>>;
-
-/// The progress of one log's appends. Clones share it.
+/// The progress of one log's writes. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct LogSync {
-    progress: watch::Sender<Progress>,
-    metrics: CoreMetrics,
-}
+pub(crate) struct LogSync(watch::Sender<Progress>);
 
 #[derive(Default)]
 struct Progress {
-    /// The last index of the latest append, and its time.
-    latest: Option<(u64, Instant)>,
-    /// The first index of that append, until it is durable.
-    unsynced: Option<u64>,
+    /// The writes that wait for the disk, oldest first. Each has its first entry's index, if it has entries.
+    writes: VecDeque<Option<u64>>,
+    /// Since when the disk has had work, and finished none.
+    waiting_since: Option<Instant>,
     has_failed: bool,
-    /// The latest entry that began a term or changed the membership. The metrics may not show it yet.
-    barrier: Option<LogPosition>,
-    /// When each of the other records that wait for the disk was queued, oldest first.
-    records: VecDeque<Instant>,
 }
 
 impl LogSync {
-    pub(crate) fn core_metrics(&self) -> CoreMetrics {
-        Arc::clone(&self.metrics)
+    /// Registers a write, with the index of its first entry.
+    pub(crate) fn begin(&self, first: Option<u64>) {
+        // Every waiter waits for the end of a write, so none is woken.
+        self.0.send_if_modified(|now| {
+            now.writes.push_back(first);
+            now.waiting_since.get_or_insert_with(Instant::now);
+            false
+        });
     }
 
-    /// Waits for the previous append, and registers the next. Returns whether its flush may be reported early.
-    pub(crate) async fn begin(&self, entries: &[Entry]) -> io::Result<bool> {
-        self.until(|now| now.unsynced.is_none() || now.has_failed).await;
-        if self.progress.borrow().has_failed {
-            return Err(io::Error::other("an earlier write to the log failed"));
-        }
-        let Some((first, last)) = entries.first().zip(entries.last()) else { return Ok(false) };
-        let barrier = entries.iter().rfind(|entry| !matches!(entry.payload, Payload::Commands { .. }));
-        let barrier = barrier.map(|entry| entry.position).or(self.progress.borrow().barrier);
-        let (latest, unsynced) = (Some((last.position.index, Instant::now())), Some(first.position.index));
-        self.progress.send_modify(|now| (now.latest, now.unsynced, now.barrier) = (latest, unsynced, barrier));
-        Ok(self.metrics.get().is_some_and(|metrics| may_overlap(&metrics.borrow(), last.position, barrier)))
-    }
-
-    /// Records the result of the registered append. A failed one never counts as durable.
+    /// Records the result of the oldest write.
     pub(crate) fn end(&self, is_durable: bool) {
-        self.progress.send_modify(|now| if is_durable { now.unsynced = None } else { now.has_failed = true });
+        self.0.send_modify(|now| {
+            now.has_failed |= !is_durable;
+            if !now.has_failed {
+                now.writes.pop_front();
+                now.waiting_since = (!now.writes.is_empty()).then(Instant::now);
+            }
+        });
     }
 
-    /// Registers a record other than an entry.
-    pub(crate) fn begin_record(&self) {
-        self.progress.send_modify(|now| now.records.push_back(Instant::now()));
-    }
-
-    /// Ends the wait of the oldest such record. The log writes them in order.
-    pub(crate) fn end_record(&self) {
-        self.progress.send_modify(|now| _ = now.records.pop_front());
-    }
-
-    /// Waits until the local disk has the appended entries up to `position`. Cancel safe.
-    pub(crate) async fn synced(&self, position: Option<LogPosition>) {
-        if let Some(position) = position.filter(|_| !SafetyRule::LeaderSync.is_disabled()) {
-            self.until(|now| now.unsynced.is_none_or(|first| position.index < first)).await;
+    /// Waits until the local disk has the appended entries up to `index`. Cancel safe.
+    pub(crate) async fn synced(&self, index: u64) -> io::Result<()> {
+        let has_entry = |now: &Progress| now.writes.iter().flatten().next().is_none_or(|first| index < *first);
+        if SafetyRule::LeaderSync.is_disabled() {
+            return Ok(());
         }
+        self.until(|now| has_entry(now) || now.has_failed).await;
+        has_entry(&self.0.borrow()).ok_or_else(|| io::Error::other("a write to the log failed"))
     }
 
-    /// Waits for the disk if a write has already waited for longer than `limit`. Cancel safe.
+    /// Waits for the disk if it has finished no write for longer than `limit`. Cancel safe.
     pub(crate) async fn unless_stalled(&self, limit: Duration) {
         if !SafetyRule::StalledSilence.is_disabled() {
             self.until(|now| now.waited() <= limit).await;
         }
     }
 
-    /// Waits for an entry after `index`. Cancel safe.
-    pub(crate) async fn appended_after(&self, index: u64) {
-        self.until(|now| now.latest.is_some_and(|(last, _)| last > index)).await;
-    }
-
-    pub(crate) fn appended_at(&self) -> Option<Instant> {
-        self.progress.borrow().latest.map(|(_, at)| at)
-    }
-
-    /// Returns for how long the oldest write has been waiting for the disk.
+    /// Returns for how long the disk has had writes, and finished none.
     pub(crate) fn waited(&self) -> Duration {
-        self.progress.borrow().waited()
+        self.0.borrow().waited()
     }
 
-    async fn until(&self, is_met: impl FnMut(&Progress) -> bool) {
-        self.progress.subscribe().wait_for(is_met).await.ok();
+    async fn until(&self, is_met: impl Fn(&Progress) -> bool) {
+        if !is_met(&self.0.borrow()) {
+            self.0.subscribe().wait_for(is_met).await.ok();
+        }
     }
 }
 
 impl Progress {
     fn waited(&self) -> Duration {
-        let append = self.unsynced.and(self.latest).map(|(_, at)| at);
-        append.iter().chain(self.records.front()).min().map_or(Duration::ZERO, Instant::elapsed)
+        self.waiting_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
-}
-
-/// Returns whether `entry` is this leader's own, under an applied membership in which it is one of several voters.
-fn may_overlap(core: &Metrics, entry: LogPosition, barrier: Option<LogPosition>) -> bool {
-    // The metrics can be out of date, and a later leader can send this node's entries back to it. `LogStore::append`
-    // therefore also checks the vote.
-    let is_own = core.state == ServerState::Leader && (entry.term, entry.node) == (core.current_term, core.id);
-    let members = &core.membership_config;
-    let is_settled = core.last_applied >= *members.log_id() && core.last_applied.map(LogPosition::from) >= barrier;
-    let has_other_voters = members.voter_ids().any(|id| id == core.id) && members.voter_ids().any(|id| id != core.id);
-    is_own && is_settled && (has_other_voters || SafetyRule::SoleVoterSync.is_disabled())
 }
 
 #[cfg(test)]
@@ -138,52 +91,36 @@ mod tests {
 
     use super::*;
 
-    fn at(index: u64) -> LogPosition {
-        LogPosition { term: 3, node: 1, index }
-    }
-
-    #[test]
-    fn only_a_settled_leader_with_other_voters_reports_early() {
-        // Entry 5 is applied.
-        let overlaps = |voters: &[u64], changed_at, entry, barrier| {
-            let members = openraft::Membership::new(vec![voters.iter().copied().collect()], ());
-            let mut core = Metrics::new_initial(1);
-            (core.state, core.current_term, core.last_applied) = (ServerState::Leader, 3, Some(at(5).into()));
-            core.membership_config = Arc::new(openraft::StoredMembership::new(Some(at(changed_at).into()), members));
-            may_overlap(&core, entry, Some(at(barrier)))
-        };
-        assert!(overlaps(&[1, 2], 5, at(7), 5));
-        assert!(!overlaps(&[1], 5, at(7), 5), "a sole voter");
-        assert!(!overlaps(&[2, 3], 5, at(7), 5), "a leader without a vote");
-        assert!(!overlaps(&[1, 2], 6, at(7), 5), "a membership change in progress");
-        assert!(!overlaps(&[1, 2], 5, at(7), 6), "a change that the metrics do not show yet");
-        assert!(!overlaps(&[1, 2], 5, LogPosition { term: 4, node: 2, index: 7 }, 5), "another leader's entry");
-    }
-
     #[tokio::test(start_paused = true)]
-    async fn a_record_that_waits_for_the_disk_is_a_stall_without_any_append() {
+    async fn stall_ends_with_each_write_although_later_ones_have_waited_as_long() {
         let (sync, limit) = (LogSync::default(), Duration::from_millis(100));
-        sync.begin_record();
+        sync.begin(None);
+        sync.begin(Some(1));
+        for _ in 0..2 {
+            tokio::time::sleep(2 * limit).await;
+            assert_eq!(sync.waited(), 2 * limit);
+            let mut send = std::pin::pin!(sync.unless_stalled(limit));
+            assert!(send.as_mut().now_or_never().is_none());
+            sync.end(true);
+            assert!(send.now_or_never().is_some());
+        }
         tokio::time::sleep(2 * limit).await;
-        assert_eq!(sync.waited(), 2 * limit);
-
-        let mut send = std::pin::pin!(sync.unless_stalled(limit));
-        assert!(send.as_mut().now_or_never().is_none());
-        sync.end_record();
-        assert!(send.now_or_never().is_some());
+        assert_eq!(sync.waited(), Duration::ZERO);
     }
 
     #[tokio::test]
-    async fn a_failed_append_never_counts_as_synced() {
-        let (sync, entry) = (LogSync::default(), |index| [Entry { position: at(index), payload: Payload::Blank }]);
-        let is_synced = |index| sync.synced(Some(at(index))).now_or_never().is_some();
-        for (index, is_durable) in [(1, true), (2, false)] {
-            sync.begin(&entry(index)).await.expect("no failure yet");
-            assert!(is_synced(index - 1) && !is_synced(index));
-            assert!(sync.begin(&entry(index + 1)).now_or_never().is_none());
-            sync.end(is_durable);
-            assert_eq!(is_synced(index), is_durable);
+    async fn entries_count_as_synced_in_order_and_never_after_a_failure() {
+        let sync = LogSync::default();
+        let synced = || [1, 3, 5].map(|index| sync.synced(index).now_or_never().map(|result| result.is_ok()));
+        for first in [None, Some(2), Some(4), Some(5)] {
+            sync.begin(first);
         }
-        assert!(sync.begin(&entry(3)).await.is_err());
+        sync.end(true);
+        assert_eq!(synced(), [Some(true), None, None]);
+        sync.end(true);
+        assert_eq!(synced(), [Some(true), Some(true), None]);
+        sync.end(false);
+        sync.end(true);
+        assert_eq!(synced(), [Some(true), Some(true), Some(false)]);
     }
 }

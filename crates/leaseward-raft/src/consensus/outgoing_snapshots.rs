@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::types::NodeId;
@@ -24,6 +25,8 @@ pub(crate) struct Outgoing {
     failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
     /// The bytes that each receiver has, and the size of its snapshot.
     progress: Arc<Mutex<BTreeMap<NodeId, (u64, u64)>>>,
+    /// The index up to which the log is purged, or is about to be.
+    pub(crate) purged: watch::Sender<Option<u64>>,
 }
 
 impl Outgoing {

@@ -17,15 +17,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use openraft::LogId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::warn;
 
 use crate::codec::{self, CodecError, Kind};
+use crate::consensus::Raft;
 use crate::limits::{IN_TRANSIT_MAX, PEER_ACKS_BYTES_MAX, PEER_PING_INTERVAL, SILENT_MAX};
 use crate::storage::identity::write_durably;
-use crate::types::{NodeId, Raft};
+use crate::types::{NodeId, RaftLogId};
 
 const PEER_ACKS: Kind = Kind { name: "recall", code: 0x11, version: 1, max: PEER_ACKS_BYTES_MAX };
 
@@ -233,7 +233,7 @@ impl PeerTracker {
 
 /// Caps the indexes at the commit index, because the next leader may truncate what only a minority acknowledged.
 fn committed<'a>(
-    replication: impl Iterator<Item = (&'a NodeId, &'a Option<LogId<NodeId>>)>,
+    replication: impl Iterator<Item = (&'a NodeId, &'a Option<RaftLogId>)>,
     committed: u64,
 ) -> Vec<(NodeId, u64)> {
     replication.filter_map(|(node, at)| Some((*node, at.as_ref()?.index.min(committed)))).collect()
@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn uncommitted_entries_are_not_recorded() {
-        let at = |index| Some(LogId::new(openraft::CommittedLeaderId::new(3, 1), index));
+        let at = |index| Some(crate::stored::LogPosition { term: 3, node: 1, index }.into());
         let replication = BTreeMap::from([(1, at(9)), (2, at(9)), (3, at(5)), (4, None)]);
         assert_eq!(committed(replication.iter(), 7), [(1, 7), (2, 7), (3, 5)]);
     }

@@ -17,12 +17,14 @@ use leaseward_state::command::is_key_traffic;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Code, Command, Failure, Request, UnixMillis};
 use openraft::ServerState;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::metrics::RaftServerMetrics;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use crate::codec;
+use crate::consensus::Raft;
 use crate::consensus::cluster_time::ClusterTime;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_LINGER, BATCHES_IN_FLIGHT_MAX, DEPOSED_RESULTS_TIMEOUT,
@@ -30,7 +32,7 @@ use crate::limits::{
 };
 use crate::runtime::clock;
 use crate::timings::CommitTimes;
-use crate::types::{Batch, BatchReplies, Metrics, Raft};
+use crate::types::{Batch, BatchReplies, TypeConfig};
 
 type Respond = oneshot::Sender<Result<Committed, NotCommitted>>;
 
@@ -226,8 +228,6 @@ async fn commit(log: &impl Append, time: &ClusterTime, batch: Vec<Proposal>) {
 
 /// Appends a batch to the Raft log.
 pub(crate) async fn append_to(raft: &Raft, data: Batch) -> Result<(u64, BatchReplies), NotCommitted> {
-    // Read before the write, to decide afterwards whether a failed write can have reached the log.
-    let before = role_and_term(raft);
     let written = tokio::select! {
         biased;
         written = raft.client_write(data) => written,
@@ -241,13 +241,8 @@ pub(crate) async fn append_to(raft: &Raft, data: Batch) -> Result<(u64, BatchRep
         Ok(response) => Ok((response.log_id.index, response.data)),
         Err(error) => {
             let outcome = match &error {
-                // A leader's entry may be truncated here and survive in a later leader's log. But a node that did not
-                // lead before the write, and is still in the same term, cannot have appended it.
-                RaftError::<_, ClientWriteError<_, _>>::APIError(ClientWriteError::ForwardToLeader(_))
-                    if !before.0 && role_and_term(raft) == before =>
-                {
-                    NotCommitted::NoLeader
-                }
+                // The core has refused the batch. Any other error leaves an entry that a later leader may commit.
+                RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NotCommitted::NoLeader,
                 _ => NotCommitted::Unknown,
             };
             debug!(%error, "a batch was not committed");
@@ -256,22 +251,17 @@ pub(crate) async fn append_to(raft: &Raft, data: Batch) -> Result<(u64, BatchRep
     }
 }
 
-/// Returns whether this node leads, and its term, from the core's latest metrics.
-fn role_and_term(raft: &Raft) -> (bool, u64) {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow();
-    (metrics.state == ServerState::Leader, metrics.current_term)
-}
-
-/// Completes shortly after this node loses its current leadership. The core responds when an entry is applied or
-/// truncated, and a deposed leader that catches up by snapshot does neither. While the node leads, entries wait for a
-/// quorum without a timeout, so an isolated leader appends at most one per slot. Cancel safe.
+/// Completes shortly after this node loses its current leadership. The core responds only when an entry is applied or
+/// discarded, which needs contact with the next leader. While the node leads, entries wait for a quorum without a
+/// timeout, so an isolated leader appends at most one per slot. Cancel safe.
 async fn deposed(raft: &Raft) {
-    let mut metrics = raft.metrics();
-    let leader_term = |metrics: &Metrics| (metrics.state == ServerState::Leader).then_some(metrics.current_term);
-    let began = leader_term(&metrics.borrow_and_update());
+    // These metrics do not change with each entry.
+    let mut metrics = raft.server_metrics();
+    let leader_vote =
+        |metrics: &RaftServerMetrics<TypeConfig>| (metrics.state == ServerState::Leader).then_some(metrics.vote);
+    let began = leader_vote(&metrics.borrow_and_update());
     if began.is_some() {
-        metrics.wait_for(|now| leader_term(now) != began).await.ok();
+        metrics.wait_for(|now| leader_vote(now) != began).await.ok();
     }
     sleep(DEPOSED_RESULTS_TIMEOUT).await;
 }

@@ -5,19 +5,18 @@
 //! - The state is published only at the end of an apply call, so readers never see part of a batch.
 //! - Commits take priority, so the state store may lag. Replaying the log brings it up to date.
 
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use futures_util::{Stream, TryStreamExt};
 use leaseward_state::command::is_key_traffic;
 use leaseward_state::record::RecordKey;
 use leaseward_state::state::{ChangedKeys, expires_more_replies};
 use leaseward_state::{Code, Command, Entry, Request, Revision, State, Term};
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, EntryPayload, ErrorSubject, ErrorVerb, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    StorageError, StorageIOError,
-};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta};
 use tokio::sync::watch;
 use tokio::task::JoinError;
 use tokio::time::sleep;
@@ -29,13 +28,13 @@ use crate::runtime::background;
 use crate::storage::snapshot::Snapshots;
 use crate::storage::store::{AppliedPosition, StateStore};
 use crate::storage::store_writer::StoreWriter;
-use crate::stored::{LogPosition, StoredMembership};
-use crate::types::{Batch, BatchReplies, NodeId, NodeInfo, SnapshotFile, TypeConfig};
+use crate::stored::{self, Payload, StoredMembership};
+use crate::types::{
+    Batch, BatchReplies, LeaderId, RaftLogId, RaftMembership, RaftSnapshot, RaftStoredMembership, SnapshotFile,
+    TypeConfig,
+};
 
 pub(crate) use crate::consensus::published::Published;
-
-type Failure = StorageError<NodeId>;
-type RaftEntry = openraft::Entry<TypeConfig>;
 
 /// The consensus thread handles this many records within a few milliseconds.
 const FEW_RECORDS: usize = 2_048;
@@ -71,8 +70,6 @@ pub struct StateMachine {
     pub(crate) store: StoreWriter,
     /// Makes `apply` finish in one poll, for a caller that may be cancelled.
     pub(crate) applies_inline: bool,
-    /// This node, to recognize the entries of another leader.
-    pub(crate) node: Option<NodeId>,
     snapshots: Snapshots,
     current: Current,
 }
@@ -104,7 +101,6 @@ impl StateMachine {
             digests,
             store,
             applies_inline: false,
-            node: None,
             waker: Arc::default(),
             snapshots,
             current,
@@ -153,8 +149,40 @@ impl StateMachine {
         state
     }
 
-    async fn apply_one(&mut self, entry: RaftEntry, changes: &mut Vec<RecordKey>) -> BatchReplies {
-        let position = LogPosition::from(entry.log_id);
+    /// Returns the index of the entry to apply next.
+    pub(crate) fn next_index(&self) -> u64 {
+        self.applied.position.map_or(0, |at| at.index + 1)
+    }
+
+    /// Applies entries and publishes the state. Returns the replies of each entry.
+    pub(crate) async fn apply_all(&mut self, entries: Vec<stored::Entry>) -> Vec<BatchReplies> {
+        let (mut changes, mut replies) = (Vec::new(), Vec::new());
+        let next_key_revision = self.state.kv().revision() + 1;
+        for entry in entries {
+            // A long backlog must not keep the consensus thread from its connections.
+            if !replies.is_empty() && !self.applies_inline {
+                tokio::task::yield_now().await;
+            }
+            replies.push(self.apply_one(entry, &mut changes).await);
+        }
+
+        // Publish before waking, so that a woken reader finds the change. Both precede the replies to the proposers.
+        let state = self.publish();
+        let (waker, newest, is_large) = (Arc::clone(&self.waker), Arc::clone(&state), changes.len() > FEW_RECORDS);
+        let wake = move || {
+            waker.wake(&changes);
+            waker.wake_keys(newest.kv(), next_key_revision);
+            changes
+        };
+        let changes = if is_large && !self.applies_inline { off_thread(wake).await } else { wake() };
+
+        // The replies do not wait for the store: the log has already made the entries durable.
+        self.store.update(state, self.applied.clone(), Some(changes));
+        replies
+    }
+
+    async fn apply_one(&mut self, entry: stored::Entry, changes: &mut Vec<RecordKey>) -> BatchReplies {
+        let position = entry.position;
         // Record the revision at which a term begins. Sessions up to it belong to earlier terms (rule R4).
         if self.applied.position.is_none_or(|before| before.term < position.term) {
             self.began = Some((Term(position.term), self.state.revision()));
@@ -162,13 +190,14 @@ impl StateMachine {
         self.applied.position = Some(position);
 
         let replies = match entry.payload {
-            EntryPayload::Blank => BatchReplies::default(),
-            EntryPayload::Membership(membership) => {
-                self.applied.membership = StoredMembership { at: Some(position), membership: (&membership).into() };
+            Payload::Blank => BatchReplies::default(),
+            Payload::Membership(membership) => {
+                self.applied.membership = StoredMembership { at: Some(position), membership };
                 info!(voters = ?self.applied.membership.membership.voters, "membership changed");
                 BatchReplies::default()
             }
-            EntryPayload::Normal(batch) => {
+            Payload::Commands { at, requests, elapsed } => {
+                let batch = Batch { at, elapsed, requests };
                 // The batch is applied to a clone, so readers keep the previous state until the next one is published.
                 let is_slow = !is_quick_batch(&self.state, &batch);
                 let (term, digest) = (Term(position.term), self.digest);
@@ -254,60 +283,31 @@ pub(crate) fn apply_batch(state: &mut State, term: Term, batch: Batch) -> BatchR
     BatchReplies { replies }
 }
 
-fn meta(applied: &AppliedPosition) -> SnapshotMeta<NodeId, NodeInfo> {
-    SnapshotMeta {
-        last_log_id: applied.position.map(Into::into),
-        last_membership: applied.membership.clone().into(),
-        snapshot_id: applied
-            .position
-            .map_or_else(|| "0-0".to_owned(), |position| format!("{}-{}", position.term, position.index)),
-    }
-}
-
-fn failure(verb: ErrorVerb, error: &(impl std::error::Error + 'static)) -> Failure {
-    StorageError::IO { source: StorageIOError::new(ErrorSubject::StateMachine, verb, AnyError::new(error)) }
+fn snapshot(applied: &AppliedPosition, file: SnapshotFile) -> RaftSnapshot {
+    let (last_log_id, last_membership) = (applied.position.map(Into::into), applied.membership.clone().into());
+    Snapshot { meta: SnapshotMeta { last_log_id, last_membership }, snapshot: file }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotFile;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogId<NodeId>>, openraft::StoredMembership<NodeId, NodeInfo>), Failure> {
+    async fn applied_state(&mut self) -> io::Result<(Option<RaftLogId>, RaftStoredMembership)> {
         Ok((self.applied.position.map(Into::into), self.applied.membership.clone().into()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<BatchReplies>, Failure>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = RaftEntry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let (mut changes, mut replies) = (Vec::new(), Vec::new());
-        let next_key_revision = self.state.kv().revision() + 1;
-        for entry in entries {
-            // A long backlog must not keep the consensus thread from its connections. Also, a follower learns of a
-            // commit together with the next entry, and the leader is waiting for the response to that one.
-            let is_following = self.node.is_some_and(|node| node != entry.log_id.leader_id.node_id);
-            if (is_following || !replies.is_empty()) && !self.applies_inline {
-                tokio::task::yield_now().await;
+        let entries = entries.map_ok(|(entry, responder)| (stored::Entry::from(entry), responder));
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        for (replies, responder) in self.apply_all(entries).await.into_iter().zip(responders) {
+            if let Some(responder) = responder {
+                responder.send(replies);
             }
-            replies.push(self.apply_one(entry, &mut changes).await);
         }
-
-        // Publish before waking, so that a woken reader finds the change. Both precede the return, after which openraft
-        // responds to the proposers.
-        let state = self.publish();
-        let (waker, newest, is_large) = (Arc::clone(&self.waker), Arc::clone(&state), changes.len() > FEW_RECORDS);
-        let wake = move || {
-            waker.wake(&changes);
-            waker.wake_keys(newest.kv(), next_key_revision);
-            changes
-        };
-        let changes = if is_large && !self.applies_inline { off_thread(wake).await } else { wake() };
-
-        // The responses do not wait for the store: the log has already made the entries durable.
-        self.store.update(state, self.applied.clone(), Some(changes));
-        Ok(replies)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
@@ -319,27 +319,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, Failure> {
-        Ok(Box::new(SnapshotFile { path: self.snapshots.incoming("core"), size: 0 }))
-    }
-
     async fn install_snapshot(
         &mut self,
-        _: &SnapshotMeta<NodeId, NodeInfo>,
-        snapshot: Box<SnapshotFile>,
-    ) -> Result<(), Failure> {
+        _: &SnapshotMeta<LeaderId, RaftMembership>,
+        snapshot: SnapshotFile,
+    ) -> io::Result<()> {
         // Read the whole file before adopting it, so that a corrupt snapshot never displaces a good one.
         let (snapshots, path) = (self.snapshots.clone(), snapshot.path.clone());
         let read = background::blocking(move || match snapshots.swap_received(None) {
             Some((received, head, state)) if received == path => Ok((head, state)),
             _ => snapshots.read(&path),
         });
-        let read = read.await;
-        let read = read.map_err(|error| failure(ErrorVerb::Read, &error))?;
-        let (head, state) = read.map_err(|error| failure(ErrorVerb::Read, &error))?;
+        let (head, state) = read.await?.map_err(io::Error::other)?;
         let (snapshots, applied) = (self.snapshots.clone(), head.applied.clone());
-        let file = off_thread(move || snapshots.adopt(&snapshot.path, &applied)).await;
-        let file = file.map_err(|error| failure(ErrorVerb::Write, &error))?;
+        let file = off_thread(move || snapshots.adopt(&snapshot.path, &applied)).await?;
 
         assert!(
             state.revision() >= self.state.revision() || self.state.revision() == Revision(0),
@@ -353,15 +346,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, Failure> {
-        // Snapshots that were received but not installed may have displaced the file.
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
+        // Snapshots that were received but not installed may have displaced the file. Otherwise a newer one is ignored:
+        // the start has found it damaged, and openraft would install it.
+        let Some((_, SnapshotFile { path, .. })) = self.current.get() else { return Ok(None) };
         let snapshots = self.snapshots.clone();
-        if let (Some(_), Ok(Some((file, head)))) =
-            (self.current.get(), off_thread(move || snapshots.newest_head()).await)
-        {
+        let successor = move || if path.exists() { Ok(None) } else { snapshots.newest_head() };
+        if let Ok(Some((file, head))) = off_thread(successor).await {
             self.current.advance(head.applied, file);
         }
-        Ok(self.current.get().map(|(applied, file)| Snapshot { meta: meta(&applied), snapshot: Box::new(file) }))
+        Ok(self.current.get().map(|(applied, file)| snapshot(&applied, file)))
     }
 }
 
@@ -377,34 +371,36 @@ pub struct Builder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, Failure> {
+    type SnapshotData = SnapshotFile;
+
+    async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
         let mut has_warned = false;
         let file = loop {
             let (state, applied, snapshots) = (self.state.clone(), self.applied.clone(), self.snapshots.clone());
-            match background::blocking(move || snapshots.write(&state, &applied)).await {
-                Ok(Ok(file)) => break file,
+            match background::blocking(move || snapshots.write(&state, &applied)).await? {
+                Ok(file) => break file,
                 // An error would stop the core. Waiting is harmless: the log is retained, and purged once there is
                 // space.
-                Ok(Err(error)) if error.is_for_room() => {
+                Err(error) if error.is_for_room() => {
                     if !std::mem::replace(&mut has_warned, true) {
                         warn!(%error, "{}: not enough disk space for a snapshot; retrying until space is freed", Code::DiskFull);
                     }
                     sleep(SNAPSHOT_RETRY).await;
                 }
-                Ok(Err(error)) => return Err(failure(ErrorVerb::Write, &error)),
-                Err(error) => return Err(failure(ErrorVerb::Write, &error)),
+                Err(error) => return Err(io::Error::other(error)),
             }
         };
 
         info!(revision = %self.state.revision(), bytes = file.size, "wrote a snapshot");
         self.current.advance(self.applied.clone(), file.clone());
-        Ok(Snapshot { meta: meta(&self.applied), snapshot: Box::new(file) })
+        Ok(snapshot(&self.applied, file))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stored::LogPosition;
 
     #[tokio::test]
     async fn snapshot_waits_for_disk_space() {

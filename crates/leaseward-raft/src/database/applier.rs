@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex};
 
 use leaseward_os::spawn;
 use leaseward_postgres::DatabaseError;
-use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 
 use crate::codec::{
@@ -105,7 +104,7 @@ impl Applier {
             let contradicts = last_committed.is_some_and(|committed| committed.index == at.index && committed != at);
             if previous.replace(at) == Some(last) && at.index == last.index + 1 && !contradicts {
                 self.cache(std::mem::replace(&mut last, at), &entry);
-                next.push(entry.into());
+                next.push(entry);
             }
         }
 
@@ -113,7 +112,7 @@ impl Applier {
             return Vec::new();
         }
         machine.applies_inline = is_inline;
-        let replies = machine.apply(next).await.expect("applying entries does not fail");
+        let replies = machine.apply_all(next).await;
         self.report();
         replies
     }

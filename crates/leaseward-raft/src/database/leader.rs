@@ -70,7 +70,6 @@ pub(super) async fn lead(
     log.metrics.send_modify(|metrics| {
         (metrics.current_term, metrics.current_leader) = (leadership.term, Some(leadership.leader));
         (metrics.state, metrics.replication) = (ServerState::Leader, Some(BTreeMap::new()));
-        metrics.millis_since_quorum_ack = Some(0);
     });
     log.node.leadership.send_replace(Some(Term(leadership.term)));
     info!(term = leadership.term, "this node is the leader");
@@ -186,7 +185,7 @@ impl Drop for Leader<'_> {
         self.log.node.leadership.send_if_modified(|term| term.take().is_some());
         self.log.metrics.send_modify(|metrics| {
             (metrics.state, metrics.current_leader) = (ServerState::Follower, None);
-            (metrics.replication, metrics.millis_since_quorum_ack) = (None, None);
+            metrics.replication = None;
         });
         self.jobs.close();
         while let Some(job) = self.deferred.pop_front().or_else(|| self.jobs.try_recv().ok()) {

@@ -20,6 +20,9 @@ pub(super) fn changed(before: Membership, change: ChangeMembers<NodeId, NodeInfo
         ChangeMembers::AddNodes(more) | ChangeMembers::SetNodes(more) => nodes.extend(more),
         ChangeMembers::RemoveNodes(ids) => nodes.retain(|id, _| !ids.contains(id)),
         ChangeMembers::ReplaceAllNodes(all) => nodes = all,
+        ChangeMembers::Batch(changes) => {
+            return changes.into_iter().try_fold(Membership { voters: vec![voters], nodes }, changed);
+        }
     }
 
     match voters.iter().find(|id| !nodes.contains_key(id)) {

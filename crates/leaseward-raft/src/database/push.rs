@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::{DatabaseLog, beat, query_timeout};
 use crate::net::wire::{Appended, Purpose, RpcRequest, RpcResponse};
 use crate::stored::{Entry, LogPosition, Vote};
-use crate::types::NodeId;
+use crate::types::{NodeId, RaftLogId};
 
 /// Serves every other node until it is cancelled.
 pub(super) async fn run(log: Arc<DatabaseLog>, leadership: Leadership) {
@@ -31,7 +31,7 @@ pub(super) async fn run(log: Arc<DatabaseLog>, leadership: Leadership) {
 }
 
 /// Updates the followers' positions, without waking the tasks that wait for a change of leader.
-fn positions(log: &DatabaseLog, update: impl FnOnce(&mut BTreeMap<NodeId, Option<openraft::LogId<NodeId>>>)) {
+fn positions(log: &DatabaseLog, update: impl FnOnce(&mut BTreeMap<NodeId, Option<RaftLogId>>)) {
     log.metrics.send_if_modified(|metrics| {
         metrics.replication.as_mut().map(update);
         false

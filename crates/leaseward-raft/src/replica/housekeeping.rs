@@ -11,6 +11,7 @@ use tokio::time::{Instant, interval};
 use tracing::warn;
 
 use self::space_reclaimer::SpaceReclaimer;
+use crate::consensus::Raft;
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, PEER_ACKS_INTERVAL, SNAPSHOT_VERIFY_INTERVAL};
 use crate::net::prefetch;
@@ -23,7 +24,7 @@ use crate::replica::membership::Members;
 use crate::replica::view::{Core, NodeView};
 use crate::runtime::background;
 use crate::storage::snapshot::Snapshots;
-use crate::types::{NodeId, Raft};
+use crate::types::NodeId;
 
 /// The time after which a snapshot that has not appeared is requested again.
 const TRIGGER_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,7 +35,7 @@ pub(crate) async fn watchdog(raft: Raft, fatal: crate::settings::Fatal) {
     loop {
         ticks.tick().await;
         if let Err(error) = raft.with_raft_state(|_| ()).await {
-            if !matches!(error, openraft::error::Fatal::Stopped) {
+            if !matches!(error, openraft::errors::Fatal::Stopped) {
                 fatal(&format!("the consensus core failed: {error}"));
             }
             return;
@@ -115,6 +116,7 @@ pub(crate) async fn run(
             if purge_index > purged {
                 purged = purge_index;
                 raft.trigger().purge_log(purge_index).await.ok();
+                outgoing.purged.send_replace(Some(purge_index));
             }
         }
 

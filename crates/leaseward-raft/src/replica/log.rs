@@ -6,14 +6,14 @@ pub(crate) mod attach;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use leaseward_state::Failure;
 use leaseward_state::propose::NotCommitted;
 use openraft::ChangeMembers;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
 use tokio::sync::{oneshot, watch};
 
+use crate::consensus::Raft;
 use crate::consensus::confirm::is_quorum;
 use crate::consensus::disk_speed::DiskSpeed;
 use crate::consensus::election::Elections;
@@ -23,7 +23,7 @@ use crate::consensus::proposer::{Append, append_to};
 use crate::consensus::state_machine::Published;
 use crate::database::{DatabaseLog, Health, Write};
 use crate::stored::Membership;
-use crate::types::{Batch, BatchReplies, Metrics, NodeId, NodeInfo, Raft};
+use crate::types::{Batch, BatchReplies, Metrics, NodeId, NodeInfo};
 
 #[derive(Clone)]
 pub(crate) enum Log {
@@ -72,8 +72,9 @@ impl Log {
             Self::Raft(log) => {
                 // Not `with_raft_state`, which logs an error whenever a reader has gone away meanwhile.
                 let (send, committed) = oneshot::channel();
-                log.raft.external_request(|state| _ = send.send(state.committed.map_or(0, |at| at.index)));
-                committed.await.ok()
+                let read = log.raft.external_request(|state| _ = send.send(state.local_committed().copied()));
+                read.await.ok()?;
+                committed.await.ok().map(|at| at.map_or(0, |at| at.index))
             }
             Self::Database(log) => log.metrics.borrow().last_log_index,
         }
@@ -96,28 +97,19 @@ impl Log {
         match self {
             Self::Raft(log) => log.raft.change_membership(change, true).await.map(drop).map_err(|error| match error {
                 // Its entry may be in the log already, and the next leader may commit it.
-                RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NotCommitted::Unknown,
+                RaftError::APIError(ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_)) => {
+                    NotCommitted::Unknown
+                }
                 error => NotCommitted::Rejected(error.to_string().into()),
             }),
             Self::Database(log) => log.write(Write::Members(change)).await.map(drop),
         }
     }
 
-    /// Stops or resumes the heartbeats that make Raft's followers protect their leader.
-    pub(crate) fn protect_leader(&self, protect: bool) {
-        if let Self::Raft(log) = self {
-            log.raft.runtime_config().heartbeat(protect);
-        }
-    }
-
     /// Starts to take over, at the request of the leader of `term`.
-    pub(crate) async fn take_over(&self, term: u64, heartbeat: Duration) -> Result<(), String> {
+    pub(crate) async fn take_over(&self, term: u64) -> Result<(), String> {
         match self {
-            Self::Raft(log) => {
-                // Voters of earlier releases refuse votes for one heartbeat after an append.
-                tokio::time::sleep(heartbeat + Duration::from_millis(10)).await;
-                log.raft.trigger().elect().await.map_err(|error| error.to_string())
-            }
+            Self::Raft(log) => log.raft.trigger().elect(false).await.map_err(|error| error.to_string()),
             Self::Database(log) => log.health.problem().map_or_else(
                 || {
                     log.invite(term);

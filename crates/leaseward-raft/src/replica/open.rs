@@ -11,8 +11,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use leaseward_state::{Code, Generation, State};
-use openraft::StorageError;
-use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -124,8 +122,7 @@ pub(crate) async fn stores(
         let in_log = in_log.filter(|(index, _)| applied.position.is_none_or(|at| at.index < *index));
         let (membership, membership_as_of) =
             (applied.membership.membership.clone(), applied.position.map_or(0, |at| at.index));
-        let (mut machine, published, store_thread) = StateMachine::new(state, applied, snapshots, current, store);
-        machine.node = Some(identity.node);
+        let (machine, published, store_thread) = StateMachine::new(state, applied, snapshots, current, store);
         if !is_kept {
             machine.keep_whole();
         }
@@ -161,15 +158,14 @@ fn check_feature_level(state: &State, supported: u32) -> Result<(), StartError> 
 
 /// Applies the committed entries before the node serves. A snapshot can be old, and would authenticate callers by tokens
 /// that were revoked since.
-#[expect(clippy::result_large_err, reason = "openraft's error type")]
-async fn replay(OpenedStores { log, machine, .. }: &mut OpenedStores) -> Result<(), StorageError<NodeId>> {
+async fn replay(OpenedStores { log, machine, .. }: &mut OpenedStores) -> io::Result<()> {
     loop {
-        let first = machine.applied_state().await?.0.map_or(0, |applied| applied.index + 1);
+        let first = machine.next_index();
         let entries = log.committed_from(first).await?;
-        if entries.first().is_none_or(|entry| entry.log_id.index != first) {
+        if entries.first().is_none_or(|entry| entry.position.index != first) {
             return Ok(());
         }
-        machine.apply(entries).await?;
+        machine.apply_all(entries).await;
     }
 }
 
@@ -254,7 +250,8 @@ fn load_snapshot(
         && head.cluster == snapshots.cluster()
         && !is_needed(&head)
     {
-        return Ok((continues(&head).then_some((head.applied, file)), None));
+        // openraft would install a newer snapshot by itself, and so hide the mutant.
+        return Ok(((continues(&head) && !broken(Rule::Stored)).then_some((head.applied, file)), None));
     }
 
     let Some((file, head, state)) = snapshots.newest()?.filter(|(_, head, _)| continues(head)) else {

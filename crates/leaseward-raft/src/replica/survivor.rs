@@ -9,7 +9,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_state::{Code, State, Term};
-use openraft::EntryPayload;
 
 use crate::consensus::leader_contact::LastLeaderAck;
 use crate::consensus::log_store::LogStore;
@@ -22,7 +21,8 @@ use crate::runtime::background;
 use crate::settings::Settings;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::snapshot::Snapshots;
-use crate::stored::LogPosition;
+use crate::stored::{LogPosition, Payload};
+use crate::types::Batch;
 
 /// The data directory of a stopped node. The node cannot start until this is dropped.
 #[derive(Debug)]
@@ -130,11 +130,11 @@ async fn replay(from: Published, log: LogStore) -> Result<State, StartError> {
         }
 
         for (index, entry) in (first..).zip(entries) {
-            if entry.log_id.index != index {
+            if entry.position.index != index {
                 return Err(unreadable(format!("the log lacks entry {index}")));
             }
-            if let EntryPayload::Normal(batch) = entry.payload {
-                apply_batch(&mut state, Term(entry.log_id.leader_id.term), batch);
+            if let Payload::Commands { at, requests, elapsed } = entry.payload {
+                apply_batch(&mut state, Term(entry.position.term), Batch { at, elapsed, requests });
                 state.take_touched();
             }
         }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::consensus::cluster_time::ClusterTime;
 use crate::consensus::confirm::Confirmer;
-use crate::consensus::election::LeaderContact;
+use crate::consensus::election::{LeaderContact, quorum_ack_age};
 use crate::consensus::freshness::Freshness;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::peer_acks::PeerTracker;
@@ -121,7 +121,10 @@ impl NodeView {
         let metrics = core.log.metrics();
         let metrics = metrics.borrow();
         if metrics.current_leader == Some(self.node.id()) {
-            return metrics.millis_since_quorum_ack.map(Duration::from_millis);
+            return match core.log {
+                Log::Raft(_) => quorum_ack_age(&metrics),
+                Log::Database(_) => metrics.replication.is_some().then_some(Duration::ZERO),
+            };
         }
         self.leader_contact().ago()
     }

@@ -207,7 +207,13 @@ pub(crate) fn outcomes() -> Vec<Outcome> {
 }
 
 pub(crate) fn appended() -> Vec<Appended> {
-    vec![Appended::Success, Appended::Partial(Some(position())), Appended::Conflict, Appended::HigherVote(votes()[0])]
+    vec![
+        Appended::Success,
+        Appended::Partial(Some(position())),
+        Appended::Conflict,
+        Appended::HigherVote(votes()[0]),
+        Appended::ConflictWithHint(vec![position()]),
+    ]
 }
 
 pub(crate) fn renewed() -> Vec<Renewed> {

@@ -9,7 +9,7 @@ use leaseward_raft::storage::wal::{Record, RecordKind, Recovered, Wal, WalIdenti
 use leaseward_raft::stored::{Entry, LogPosition, Membership, Payload, Vote};
 use leaseward_state::{ClusterMillis, Command, Request, SessionId, UnixMillis};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use leaseward_raft::runtime::simulation::SimDisk;
 
@@ -56,16 +56,18 @@ impl Model {
 
     fn choose(&self, random: &mut SmallRng) -> Operation {
         let term = self.vote.map_or(1, |vote| vote.term);
-        match random.gen_range(0..12) {
-            0 => {
-                Operation::Vote(Vote { term: term + 1, node: random.gen_range(1..4), committed: random.gen_bool(0.5) })
-            }
+        match random.random_range(0..12) {
+            0 => Operation::Vote(Vote {
+                term: term + 1,
+                node: random.random_range(1..4),
+                committed: random.random_bool(0.5),
+            }),
             1 if self.entries.len() > 3 => {
                 let (first, last) = (self.entries.keys().next(), self.entries.keys().next_back());
-                Operation::Truncate(random.gen_range(*first.expect("some") + 1..=*last.expect("some")))
+                Operation::Truncate(random.random_range(*first.expect("some") + 1..=*last.expect("some")))
             }
             2 | 3 if self.entries.len() > 6 => {
-                let index = self.entries.keys().nth(random.gen_range(0..self.entries.len() / 2)).expect("some");
+                let index = self.entries.keys().nth(random.random_range(0..self.entries.len() / 2)).expect("some");
                 Operation::Purge(self.entries[index].position)
             }
             4 if !self.entries.is_empty() => {
@@ -73,7 +75,7 @@ impl Model {
             }
             _ => {
                 let first = self.next();
-                let count = random.gen_range(1..4);
+                let count = random.random_range(1..4);
                 Operation::Append((first..first + count).map(|index| entry(term, index, random)).collect())
             }
         }
@@ -81,12 +83,12 @@ impl Model {
 }
 
 fn entry(term: u64, index: u64, random: &mut SmallRng) -> Entry {
-    let payload = match random.gen_range(0..10) {
+    let payload = match random.random_range(0..10) {
         0 => Payload::Blank,
         1 => Payload::Membership(Membership { voters: vec![[index].into()], nodes: BTreeMap::new() }),
         _ => {
             let command = Command::EndSession { session: SessionId(index) };
-            let requests = vec![Request::from(command); random.gen_range(1..30)];
+            let requests = vec![Request::from(command); random.random_range(1..30)];
             Payload::Commands { at: UnixMillis(index), requests, elapsed: ClusterMillis(index) }
         }
     };
@@ -146,7 +148,7 @@ fn run_until_crash(disk: &SimDisk, allowed: &[Model], operations: u64, random: &
         let operation = model.choose(random);
         let mut after = model.clone();
         after.apply(&operation);
-        if random.gen_bool(0.2) {
+        if random.random_bool(0.2) {
             Wal::prepare_segment(handle.as_ref(), SEGMENT);
         }
         if wal.commit(&records(&operation)).is_err() {
@@ -167,16 +169,16 @@ fn acknowledged_writes_survive_repeated_power_cuts() {
         let mut disk = SimDisk::default();
         let mut allowed = vec![Model::default()];
         for run in 0..12 {
-            let operations = random.gen_range(0..120);
+            let operations = random.random_range(0..120);
             println!("seed {seed} run {run} operations {operations}");
             // The power may fail while the log is opened, too.
-            if random.gen_bool(0.3) {
-                disk.fail_after(random.gen_range(0..4));
+            if random.random_bool(0.3) {
+                disk.fail_after(random.random_range(0..4));
                 Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).ok();
-                disk = disk.after_power_cut(random.r#gen());
+                disk = disk.after_power_cut(random.random());
             }
             allowed = run_until_crash(&disk, &allowed, operations, &mut random);
-            disk = disk.after_power_cut(random.r#gen());
+            disk = disk.after_power_cut(random.random());
         }
     }
 }

@@ -17,7 +17,7 @@ use leaseward_state::{
     ClusterMillis, FencingToken, LeaseName, MachineName, Reply, RequestKey, Revision, SessionId, SetName,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 type Model = BTreeMap<RecordKey, Record>;
 
@@ -43,9 +43,9 @@ fn lease(waiters: usize) -> Record {
 }
 
 fn key(random: &mut SmallRng) -> RecordKey {
-    let name = ["a", "b", "ab", "a/b"][random.gen_range(0..4)];
-    let number = random.gen_range(0..4);
-    match random.gen_range(0..7) {
+    let name = ["a", "b", "ab", "a/b"][random.random_range(0..4)];
+    let number = random.random_range(0..4);
+    match random.random_range(0..7) {
         0 => RecordKey::Lease(LeaseName::new(name).expect("a name")),
         1 => RecordKey::Session(SessionId(number * 257)),
         2 => RecordKey::Answer(RequestKey { client: u128::from(number), sequence: number }),
@@ -60,10 +60,10 @@ fn key(random: &mut SmallRng) -> RecordKey {
 }
 
 fn record(random: &mut SmallRng) -> Record {
-    if random.gen_bool(0.2) {
-        return lease(random.gen_range(0..1_500));
+    if random.random_bool(0.2) {
+        return lease(random.random_range(0..1_500));
     }
-    let revision = Revision(random.gen_range(0..1_000));
+    let revision = Revision(random.random_range(0..1_000));
     Record::Answer(Arc::new(StoredReply { reply: Reply::Done, revision, until: ClusterMillis(1) }))
 }
 
@@ -80,13 +80,13 @@ fn random_changes(mut open: impl FnMut() -> Box<dyn StateStore>) {
     assert!(store.load().expect("usable").is_none(), "a new store is empty");
     let mut model = Model::new();
     for index in 1..=150 {
-        if random.gen_range(0..25) == 0 {
-            model = (0..random.gen_range(0..30)).map(|_| (key(&mut random), record(&mut random))).collect();
+        if random.random_range(0..25) == 0 {
+            model = (0..random.random_range(0..30)).map(|_| (key(&mut random), record(&mut random))).collect();
             let records: Vec<_> = model.clone().into_iter().collect();
             store.replace(&records, &applied(index)).expect("usable");
         } else {
-            let changes: BTreeMap<RecordKey, Option<Record>> = (0..random.gen_range(1..8))
-                .map(|_| (key(&mut random), random.gen_bool(0.7).then(|| record(&mut random))))
+            let changes: BTreeMap<RecordKey, Option<Record>> = (0..random.random_range(1..8))
+                .map(|_| (key(&mut random), random.random_bool(0.7).then(|| record(&mut random))))
                 .collect();
             let changes: Vec<Change> = changes.into_iter().collect();
             store.write(&changes, &applied(index)).expect("usable");
@@ -270,7 +270,7 @@ fn corrupt_store_is_never_served_and_can_be_used_again() {
         }
         let mut corrupt = db.clone();
         let written = db.iter().rposition(|byte| *byte != 0).expect("something is written");
-        corrupt[random.gen_range(0..=written)] ^= 1 << random.gen_range(0..8);
+        corrupt[random.random_range(0..=written)] ^= 1 << random.random_range(0..8);
         std::fs::write(state.join("db"), corrupt).expect("written");
 
         let mut store = SledStore::open(&state).expect("it opens");

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use leaseward_raft::NodeId;
 use leaseward_raft::consensus::log_store::LogStore;
 use leaseward_raft::consensus::state_machine::StateMachine;
 use leaseward_raft::runtime::disk::{Disk, RealDisk};
@@ -11,11 +10,12 @@ use leaseward_raft::storage::snapshot::Snapshots;
 use leaseward_raft::storage::store::{AppliedPosition, MemoryStore, StateStore};
 use leaseward_raft::storage::wal::{Wal, WalIdentity, Writer};
 use leaseward_raft::stored::LogPosition;
-use leaseward_raft::types::TypeConfig;
+use leaseward_raft::types::{RaftVote as Vote, TypeConfig};
 use leaseward_state::{Generation, State};
 use openraft::storage::RaftLogStorage;
-use openraft::testing::{StoreBuilder, Suite};
-use openraft::{StorageError, Vote};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::type_config::TypeConfigExt;
+use openraft::{RaftLogReader, StorageError};
 use tempfile::TempDir;
 
 struct Builder {
@@ -23,7 +23,7 @@ struct Builder {
 }
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<NodeId>> {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().expect("a directory");
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(&dir.path().join("wal")).expect("a directory"));
         let segment_bytes = 64 << 10;
@@ -42,14 +42,20 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
     }
 }
 
+/// The suite is one future, which an unoptimised build copies onto the stack several times.
+fn run_suite(builder: Builder) {
+    let run = || TypeConfig::run(Suite::test_all(builder)).expect("it passes");
+    std::thread::Builder::new().stack_size(64 << 20).spawn(run).expect("a thread").join().expect("no panic");
+}
+
 #[test]
 fn openrafts_suite_passes_with_the_store_in_memory() {
-    Suite::test_all(Builder { sled: false }).expect("it passes");
+    run_suite(Builder { sled: false });
 }
 
 #[test]
 fn openrafts_suite_passes_with_sled() {
-    Suite::test_all(Builder { sled: true }).expect("it passes");
+    run_suite(Builder { sled: true });
 }
 
 #[tokio::test]

@@ -11,9 +11,9 @@ use leaseward_raft::consensus::log_store::LogStore;
 use leaseward_raft::runtime::disk::Disk;
 use leaseward_raft::storage::wal::{EntryLocation, Record, RecordKind, Recovered, Wal, Writer};
 use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
-use leaseward_raft::types::TypeConfig;
+use leaseward_raft::types::{RaftEntry, RaftLogId, RaftVote};
+use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::{CommittedLeaderId, LogId, RaftLogReader};
 
 use crate::crash::IDENTITY;
 use leaseward_raft::runtime::simulation::SimDisk;
@@ -141,11 +141,11 @@ fn a_full_disk_is_an_error_and_loses_nothing() {
     write(&writer, acknowledged + 1).expect("writes resume once there is space");
 }
 
-fn log_id(term: u64, index: u64) -> LogId<u64> {
-    LogId::new(CommittedLeaderId::new(term, 1), index)
+fn log_id(term: u64, index: u64) -> RaftLogId {
+    LogPosition { term, node: 1, index }.into()
 }
 
-fn blank(term: u64, index: u64) -> openraft::Entry<TypeConfig> {
+fn blank(term: u64, index: u64) -> RaftEntry {
     Entry { position: log_id(term, index).into(), payload: Payload::Blank }.into()
 }
 
@@ -154,12 +154,12 @@ async fn openrafts_view_survives_a_restart_and_reads_from_disk() {
     let disk = SimDisk::default();
     let (writer, recovered, _) = start(&disk);
     let mut log = LogStore::new(writer, recovered);
-    let vote = openraft::Vote::new_committed(2, 1);
+    let vote = RaftVote::new_committed(2, 1);
     log.save_vote(&vote).await.expect("durable");
     for index in 1..=100 {
         log.blocking_append([blank(1, index)]).await.expect("durable");
     }
-    log.truncate(log_id(1, 91)).await.expect("durable");
+    log.truncate_after(Some(log_id(1, 90))).await.expect("durable");
     log.save_committed(Some(log_id(1, 80))).await.expect("recorded");
     log.blocking_append((91..=95).map(|index| blank(2, index))).await.expect("durable");
     log.purge(log_id(1, 40)).await.expect("durable");
@@ -186,7 +186,7 @@ async fn unsynced_vote_is_promised_but_not_acknowledged() {
     let old = Vote { term: 1, node: 2, committed: true };
     assert!(log.promised_vote().allows(&old));
     disk.break_syncs(Some(5));
-    log.save_vote(&openraft::Vote::new(2, 3)).await.expect_err("not durable");
+    log.save_vote(&RaftVote::new(2, 3)).await.expect_err("not durable");
     assert_eq!(fatal.load(Ordering::SeqCst), 1);
     assert!(!log.promised_vote().allows(&old), "rule R2: it may be on disk, so the old leader is not confirmed");
     log.blocking_append([blank(2, 1)]).await.expect_err("nothing is acknowledged any more");
@@ -196,13 +196,13 @@ async fn unsynced_vote_is_promised_but_not_acknowledged() {
 async fn a_promise_allows_its_own_vote_and_newer_ones_only() {
     let (writer, recovered, _) = start(&SimDisk::default());
     let mut log = LogStore::new(writer, recovered);
-    log.save_vote(&openraft::Vote::new(5, 2)).await.expect("durable");
+    log.save_vote(&RaftVote::new(5, 2)).await.expect("durable");
     let promised_vote = log.promised_vote();
     let vote = |term, node| Vote { term, node, committed: true };
     for (term, node, allowed) in [(5, 2, true), (6, 1, true), (5, 3, true), (5, 1, false), (4, 9, false)] {
         assert_eq!(promised_vote.allows(&vote(term, node)), allowed, "term {term} node {node}");
     }
     // An older vote never lowers it.
-    log.save_vote(&openraft::Vote::new(3, 1)).await.expect("durable");
+    log.save_vote(&RaftVote::new(3, 1)).await.expect("durable");
     assert!(!promised_vote.allows(&vote(4, 9)));
 }

@@ -186,6 +186,8 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "members-die", setup: publishers, script: members_die, detects: &[Mutant::Tree] },
     Scenario { name: "old-disk", setup: full_cluster, script: old_disk, detects: &[Mutant::Lease(Rule::Recall)] },
     super::write_path::UNSYNCED_LEADER,
+    super::write_path::UNSYNCED_COMMIT,
+    super::write_path::UNSYNCED_FOLLOWER,
     super::write_path::UNSYNCED_SOLE_VOTER,
     super::write_path::STALLED_WRITE,
     super::write_path::DISTANT_SUCCESSORS,

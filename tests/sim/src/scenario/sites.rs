@@ -48,10 +48,12 @@ pub(super) const RANDOM: Scenario = Scenario { name: "sites", setup: sites, scri
 staged! {
     BROKEN_LINK = "broken-link", broken_link, DistantNode;
     BULK_TRANSFER = "bulk-transfer", bulk_transfer, BulkYields;
-    DISTANT_RESTART = "distant-restart", distant_restart, DistantHeartbeat;
     DISTANT_TRANSFER = "distant-transfer", distant_transfer, VoteDefers;
     WITNESS_LEADS = "witness-leads", witness_leads, WitnessHandover;
 }
+
+pub(super) const DISTANT_RESTART: Scenario =
+    Scenario { name: "distant-restart", setup: sites, script: distant_restart, detects: &[] };
 
 pub(super) const DISTANT_LONG_LOG: Scenario = Scenario {
     name: "distant-long-log",
@@ -216,25 +218,31 @@ fn distant_transfer(harness: &mut Harness) {
         keep_running(harness, 2 * SECOND);
         let term = |harness: &Harness| harness.replica(target).map(|replica| replica.status().term);
         let before = term(harness);
+        // The target stores its victory before it sends anything, so the near voters hear nothing for an election timeout.
+        harness.world.machines[target].host.slow_disk(Duration::from_millis(500));
         lead(harness, target);
+        harness.world.machines[target].host.slow_disk(Duration::from_millis(1));
         harness.until("the transfer takes one election", 0, |harness| term(harness) == before.map(|term| term + 1));
     }
 }
 
-/// A voter with a long log is elected far from the others. The length must not delay its first renewal.
+/// A voter with a long log is elected, and needs a distant voter that lacks the last entry. The length must not delay its
+/// first renewal.
 fn distant_long_log(harness: &mut Harness) {
     const ROUND_TRIP_MS: u64 = 400;
     begin(harness, [1; 3], A);
     let write = Command::RemoveMachine { machine: name("unknown") };
-    harness.submit(OperatorRequest::Burst(A, write, 1_500));
+    harness.submit(OperatorRequest::Burst(A, write.clone(), 1_500));
     keep_running(harness, 4 * SECOND);
-    set_round_trips(harness, [ROUND_TRIP_MS, 10, ROUND_TRIP_MS]);
+    set_round_trips(harness, [10, 10, ROUND_TRIP_MS]);
     keep_running(harness, 2 * SECOND);
 
-    let to = harness.replica(B).map(|replica| replica.node());
-    harness.submit(OperatorRequest::Rpc(RpcRequest::Members(MemberChange::Transfer(to))));
+    harness.isolate(A, [WITNESS], true);
+    harness.submit(OperatorRequest::WriteAt(A, write));
+    harness.until("the witness is behind", SECOND, |harness| harness.last_index(B) > harness.last_index(WITNESS));
+    harness.crash(A, true);
     harness.until("the distant voter is elected", 10 * SECOND, |harness| harness.elected() == Some(B));
-    // One round trip for the probes, one for its first entry, and one to spare.
+    // One round trip for the conflict, one for its first entry, and one to spare.
     harness.until("it renews sessions", 3 * ROUND_TRIP_MS * MS, |harness| harness.leader() == Some(B));
     keep_running(harness, 2 * SECOND);
 }

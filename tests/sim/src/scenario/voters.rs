@@ -53,6 +53,8 @@ pub(super) fn dies_in_change(harness: &mut Harness) {
 pub(super) fn dies_after_restart(harness: &mut Harness) {
     let Some(change) = shrink(harness) else { return };
     let old_leader = change.leader;
+    // Its disk gets the entry, which is still on its way to the others.
+    harness.run_for(5 * MS);
     harness.crash(old_leader, false);
     for other in change.remaining.iter().copied().chain([change.demoted]) {
         harness.world.net.reset(old_leader, other, harness.world.now);

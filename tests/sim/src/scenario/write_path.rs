@@ -11,10 +11,20 @@ use crate::harness::{Harness, OperatorRequest};
 use crate::mutant::Mutant;
 use crate::voter::Backend;
 
-pub(super) const UNSYNCED_LEADER: Scenario = Scenario {
-    name: "unsynced-leader",
+pub(super) const UNSYNCED_LEADER: Scenario =
+    Scenario { name: "unsynced-leader", setup: voters_only, script: unsynced_leader, detects: &[] };
+
+pub(super) const UNSYNCED_COMMIT: Scenario = Scenario {
+    name: "unsynced-commit",
     setup: voters_only,
-    script: unsynced_leader,
+    script: unsynced_commit,
+    detects: &[Mutant::Capability(SafetyRule::LeaderSync)],
+};
+
+pub(super) const UNSYNCED_FOLLOWER: Scenario = Scenario {
+    name: "unsynced-follower",
+    setup: voters_only,
+    script: unsynced_follower,
     detects: &[Mutant::Capability(SafetyRule::LeaderSync)],
 };
 
@@ -22,7 +32,7 @@ pub(super) const UNSYNCED_SOLE_VOTER: Scenario = Scenario {
     name: "unsynced-sole-voter",
     setup: || Setup { voters: 1, ..voters_only() },
     script: unsynced_sole_voter,
-    detects: &[Mutant::Capability(SafetyRule::SoleVoterSync)],
+    detects: &[],
 };
 
 pub(super) const STALLED_WRITE: Scenario = Scenario {
@@ -52,7 +62,7 @@ fn write() -> Command {
     Command::OpenSession { name: WRITE.into(), ttl_ms: 600_000 }
 }
 
-/// Stalls the disk of voter 0, which leads, and sends it one write that is not retried. Returns the index before.
+/// Stalls the disk of voter 0, and sends it one write that is not retried. Returns the index before.
 fn write_during_stall(harness: &mut Harness) -> u64 {
     // A cluster's first write takes two entries.
     harness.submit(OperatorRequest::Write(Command::OpenSession { name: "first".into(), ttl_ms: 600_000 }));
@@ -90,6 +100,27 @@ fn unsynced_leader(harness: &mut Harness) {
     harness.isolate(1, [0, 2], true);
     harness.boot(2);
     lose_power(harness);
+}
+
+/// Both followers have an entry that the leader's disk lacks. The leader's power loss must not look like a rollback.
+fn unsynced_commit(harness: &mut Harness) {
+    transfer_leadership(harness, 0);
+    harness.run_for(SECOND);
+    write_during_stall(harness);
+    lose_power(harness);
+    harness.until("the former leader is in service", 5 * SECOND, |harness| has_session(harness, 0, WRITE));
+}
+
+/// An entry commits without a follower whose disk has stalled. That follower must not apply it.
+fn unsynced_follower(harness: &mut Harness) {
+    transfer_leadership(harness, 1);
+    harness.run_for(SECOND);
+    write_during_stall(harness);
+    harness.until("the write commits", SECOND, |harness| has_session(harness, 1, WRITE));
+    harness.run_for(300 * MS);
+    if has_session(harness, 0, WRITE) {
+        harness.checker.violated(harness.world.now, "a node applied an entry that its disk lacks");
+    }
 }
 
 fn unsynced_sole_voter(harness: &mut Harness) {

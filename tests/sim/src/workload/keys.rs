@@ -13,7 +13,7 @@ use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::{Command, Reply, State};
 use leaseward_test_support::keys::{END, Entry, KEYS, Observation, Outcome, Request, Response, Write};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::pause;
 use crate::checker::Checker;
@@ -49,9 +49,9 @@ impl Worker {
     async fn transact(mut self) {
         let mut last = Response::default();
         while !self.checker.is_stopped() {
-            let request = Request::draw(&last, self.unique(), &mut |below| self.random.gen_range(0..below));
+            let request = Request::draw(&last, self.unique(), &mut |below| self.random.random_range(0..below));
             last = self.send(request).await.unwrap_or(last);
-            if self.random.gen_ratio(1, 100) {
+            if self.random.random_ratio(1, 100) {
                 self.number(KvCommand::Compact { revision: self.checker.key_cursor(self.host.id()) }).await;
             }
             pause(20, 200).await;
@@ -76,7 +76,7 @@ impl Worker {
                 continue;
             }
             self.checker.observe_keys(Observation::Renewed { lease, until });
-            for _ in 0..self.random.gen_range(1..4) {
+            for _ in 0..self.random.random_range(1..4) {
                 pause(300, 700).await;
                 self.renew(lease).await;
             }
@@ -98,19 +98,28 @@ impl Worker {
         loop {
             let (state, mut after) = (keys.state(), self.checker.key_cursor(self.host.id()));
             while after < state.kv().revision() {
-                after = match state.kv().changes(&all_keys(0).keys, after + 1, false, self.random.gen_range(1..2_000)) {
-                    Ok(changes) => {
-                        let (at, until) = (self.host.now(), changes.next - 1);
-                        let events = changes.events.iter().map(|event| entry(&event.kv)).collect();
-                        self.checker.observe_keys(Observation::Events { at, end: END.into(), after, until, events });
-                        until
-                    }
-                    Err(KvError::Compacted(revision)) if revision > after + 1 => {
-                        self.checker.count("key watchers compacted");
-                        revision - 1
-                    }
-                    Err(error) => return self.checker.violated(self.host.now(), &format!("a watch failed: {error}")),
-                };
+                after =
+                    match state.kv().changes(&all_keys(0).keys, after + 1, false, self.random.random_range(1..2_000)) {
+                        Ok(changes) => {
+                            let (at, until) = (self.host.now(), changes.next - 1);
+                            let events = changes.events.iter().map(|event| entry(&event.kv)).collect();
+                            self.checker.observe_keys(Observation::Events {
+                                at,
+                                end: END.into(),
+                                after,
+                                until,
+                                events,
+                            });
+                            until
+                        }
+                        Err(KvError::Compacted(revision)) if revision > after + 1 => {
+                            self.checker.count("key watchers compacted");
+                            revision - 1
+                        }
+                        Err(error) => {
+                            return self.checker.violated(self.host.now(), &format!("a watch failed: {error}"));
+                        }
+                    };
             }
             self.checker.move_key_cursor(self.host.id(), after);
             if !keys.changed().await {
@@ -166,7 +175,7 @@ impl Worker {
     }
 
     fn unique(&mut self) -> String {
-        format!("{}-{:x}", self.host.now(), self.random.r#gen::<u32>())
+        format!("{}-{:x}", self.host.now(), self.random.random::<u32>())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::recipes::replicas::{REDIS, Recipe};
 
@@ -113,7 +113,7 @@ impl Fault {
 pub(super) fn schedule(kinds: &[Fault], seed: u64) -> impl Iterator<Item = (Fault, u64)> {
     let mut random = SmallRng::seed_from_u64(seed);
     let round = move || {
-        let mut round: Vec<_> = kinds.iter().map(|kind| (*kind, random.gen_range(0..u64::MAX))).collect();
+        let mut round: Vec<_> = kinds.iter().map(|kind| (*kind, random.random_range(0..u64::MAX))).collect();
         round.shuffle(&mut random);
         round
     };

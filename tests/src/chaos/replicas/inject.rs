@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rustix::process::Signal;
@@ -80,16 +80,16 @@ impl<'a> Injector<'a> {
     }
 
     async fn wait(&mut self, seconds: RangeInclusive<u64>) {
-        sleep(Duration::from_millis(self.random.gen_range(seconds.start() * 1000..=seconds.end() * 1000))).await;
+        sleep(Duration::from_millis(self.random.random_range(seconds.start() * 1000..=seconds.end() * 1000))).await;
     }
 
     /// Chooses the primary's machine two times out of three.
     fn any_machine(&mut self) -> &'static str {
-        if self.random.gen_ratio(2, 3) { self.primary } else { self.replicas[0] }
+        if self.random.random_ratio(2, 3) { self.primary } else { self.replicas[0] }
     }
 
     fn some_replicas(&mut self) -> Vec<&'static str> {
-        self.replicas[..self.random.gen_range(1..=2)].to_vec()
+        self.replicas[..self.random.random_range(1..=2)].to_vec()
     }
 
     /// Cuts a machine's power until writes succeed without it.
@@ -151,7 +151,7 @@ impl<'a> Injector<'a> {
     /// Each kill after the first follows as soon as writes have resumed, and hits the primary of that moment.
     async fn kill(&mut self) -> Outcome {
         let mut machine = self.any_machine();
-        for _ in 0..self.random.gen_range(2..=4) {
+        for _ in 0..self.random.random_range(2..=4) {
             println!("           kill the database on {machine}");
             if !self.testbed.signal_database(machine, Signal::KILL) {
                 return Err(format!("the database does not run on {machine}"));
@@ -183,7 +183,7 @@ impl<'a> Injector<'a> {
 
     async fn restart_agent(&mut self) -> Outcome {
         let machine = self.any_machine();
-        let stop_signal = if self.random.gen_bool(0.5) { Signal::TERM } else { Signal::KILL };
+        let stop_signal = if self.random.random_bool(0.5) { Signal::TERM } else { Signal::KILL };
         self.testbed.stop_agent(machine, stop_signal).await?;
         self.wait(0..=2).await;
         self.testbed.replicas.site.start_agent(machine);
@@ -230,7 +230,7 @@ impl<'a> Injector<'a> {
 
         // The other replica now has the writes that only the promoted one had confirmed.
         self.testbed.until_writable().await?;
-        if self.random.gen_bool(0.5) {
+        if self.random.random_bool(0.5) {
             self.wait(0..=15).await;
         }
         self.lose(self.primary).await
@@ -293,7 +293,7 @@ impl<'a> Injector<'a> {
     }
 
     async fn slow_script(&mut self) -> Outcome {
-        let seconds = self.random.gen_range(6..=14);
+        let seconds = self.random.random_range(6..=14);
         let script = format!(
             "local stop = redis.call('time')[1] + {seconds}
             repeat for i = 1, 1e6 do end until redis.call('time')[1] + 0 >= stop"

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::runtime::disk::{Disk, DiskFile};
 
@@ -143,7 +143,7 @@ impl SimDisk {
         let mut random = SmallRng::seed_from_u64(seed);
         let inner = self.lock();
         let mut names = inner.durable_names.clone();
-        let surviving = random.gen_range(0..=inner.pending_names.len());
+        let surviving = random.random_range(0..=inner.pending_names.len());
         inner.pending_names[..surviving].iter().for_each(|done| change(&mut names, done));
 
         let mut survivors = BTreeMap::new();
@@ -255,9 +255,9 @@ fn persist_partially(bytes: &mut [u8], offset: usize, written: &[u8], random: &m
     let mut at = 0;
     while at < written.len() {
         let end = (at + SECTOR - (offset + at) % SECTOR).min(written.len());
-        let surviving = match random.gen_range(0..8) {
+        let surviving = match random.random_range(0..8) {
             0..=3 => end - at,
-            4 => random.gen_range(0..=end - at),
+            4 => random.random_range(0..=end - at),
             _ => 0,
         };
         bytes[offset + at..offset + at + surviving].copy_from_slice(&written[at..at + surviving]);

@@ -1,23 +1,17 @@
 //! Lets the next entry carry the commit index during a burst of writes.
 //!
-//! After each commit, openraft sends every follower an append without entries: a commit notice. The next entry must
-//! wait for its response.
+//! After each commit, openraft sends every follower an append without entries: a commit notice. During a burst, that would
+//! double the messages. So the notice lingers, and the next append replaces it.
 //!
-//! Invariants:
-//! - A notice is dropped only if the log has the entry that replaces it. Otherwise it is sent after [`LINGER`].
-//! - openraft counts a dropped notice as a response. So at most one is dropped for each real response, it claims no
-//!   more of the follower's log than that did, and it overstates the last contact by less than
-//!   [`CONTACT_INTERVAL_MAX`].
+//! Invariant: a notice that nothing replaces is sent after [`LINGER`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_state::rules::SafetyRule;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
-use crate::consensus::log_sync::LogSync;
-use crate::stored::LogPosition;
 use crate::types::NodeId;
 
 /// How long a notice waits for the next entry.
@@ -25,8 +19,6 @@ const LINGER: Duration = Duration::from_millis(1);
 
 /// A burst is this many appends in a row that a notice could have waited for. Occasional writes never wait.
 const BURST: u32 = 16;
-
-const CONTACT_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
 /// For how long after a forwarded request a follower gets each notice at once.
 const READER_TTL: Duration = Duration::from_millis(100);
@@ -50,56 +42,55 @@ impl Readers {
 #[derive(Default)]
 pub(super) struct Burst {
     length: u32,
-    acknowledged_at: Option<Instant>,
-    /// The last entry of the latest successful append, and when that was sent. Taken by the next notice.
-    matched: Option<(LogPosition, Instant)>,
+    /// The time of the first notice since the last entries.
+    noticed_at: Option<Instant>,
+    is_lingering: bool,
 }
 
 impl Burst {
-    pub(super) fn sending(&mut self, log: &LogSync) {
-        let continues = self.acknowledged_at.take().is_some_and(|at| log.appended_at() <= Some(at + LINGER));
-        self.length = if continues { self.length.saturating_add(1) } else { 0 };
-        self.matched = None;
+    pub(super) fn record_entries(&mut self) {
+        let continues = self.noticed_at.is_none_or(|at| at.elapsed() <= LINGER);
+        *self = Self { length: if continues { self.length.saturating_add(1) } else { 0 }, ..Self::default() };
     }
 
-    pub(super) fn acknowledged(&mut self, last: LogPosition, sent: Instant) {
-        (self.acknowledged_at, self.matched) = (Some(Instant::now()), Some((last, sent)));
+    /// `is_awaited` returns whether a client of the follower waits for the commit.
+    pub(super) fn record_notice(&mut self, is_awaited: impl FnOnce() -> bool) {
+        self.noticed_at.get_or_insert_with(Instant::now);
+        self.is_lingering = self.length >= BURST && !is_awaited();
     }
 
-    /// Returns whether an entry makes the notice that follows `previous` needless, after a short wait for one.
-    pub(super) async fn replaces_notice(&mut self, log: &LogSync, previous: Option<LogPosition>) -> bool {
-        let Some((last, sent)) = self.matched.take() else { return false };
-        self.length >= BURST
-            && previous == Some(last)
-            && sent.elapsed() < CONTACT_INTERVAL_MAX
-            && (timeout(LINGER, log.appended_after(last.index)).await.is_ok() || SafetyRule::CommitNotice.is_disabled())
+    /// Returns until when the latest notice waits for an append that replaces it.
+    pub(super) fn lingers_until(&self) -> Option<Instant> {
+        let linger = if SafetyRule::CommitNotice.is_disabled() { Duration::from_secs(3_600) } else { LINGER };
+        self.noticed_at.filter(|_| self.is_lingering).map(|at| at + linger)
+    }
+
+    /// Records that nothing has replaced the notice.
+    pub(super) fn end(&mut self) {
+        *self = Self::default();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stored::{Entry, Payload};
 
     #[tokio::test(start_paused = true)]
-    async fn a_notice_is_dropped_only_in_a_burst_for_an_entry_and_once() {
-        let at = |index| LogPosition { term: 1, node: 1, index };
-        for (appends, pause, last, is_dropped, waits) in [
-            (20, Duration::ZERO, 8, true, Duration::ZERO),
-            (20, Duration::ZERO, 7, false, LINGER),
-            (3, Duration::ZERO, 7, false, Duration::ZERO),
-            (20, CONTACT_INTERVAL_MAX, 8, false, Duration::ZERO),
+    async fn notice_lingers_only_in_a_burst_and_if_no_client_awaits_it() {
+        for (appends, pause, is_awaited, lingers) in [
+            (20, Duration::ZERO, false, true),
+            (20, Duration::ZERO, true, false),
+            (3, Duration::ZERO, false, false),
+            (20, 2 * LINGER, false, false),
         ] {
-            let (log, mut burst) = (LogSync::default(), Burst::default());
-            log.begin(&[Entry { position: at(last), payload: Payload::Blank }]).await.expect("a new log");
+            let mut burst = Burst::default();
             for _ in 0..appends {
-                burst.sending(&log);
-                burst.acknowledged(at(7), Instant::now());
+                tokio::time::advance(pause).await;
+                burst.record_entries();
+                assert_eq!(burst.lingers_until(), None);
+                burst.record_notice(|| is_awaited);
             }
-            tokio::time::advance(pause).await;
-            let began = Instant::now();
-            assert_eq!((burst.replaces_notice(&log, Some(at(7))).await, began.elapsed()), (is_dropped, waits));
-            assert!(!burst.replaces_notice(&log, Some(at(7))).await);
+            assert_eq!(burst.lingers_until(), lingers.then(|| Instant::now() + LINGER));
         }
     }
 }

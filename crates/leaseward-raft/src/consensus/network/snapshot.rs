@@ -4,25 +4,21 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use openraft::Snapshot;
-use openraft::error::{Fatal, StreamingError, Unreachable};
+use openraft::errors::StreamingError;
 use openraft::raft::SnapshotResponse;
 use tokio::time::Instant;
 use tracing::info;
 
+use super::unreachable;
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::limits::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_CHUNK_TIMEOUT_MIN, SNAPSHOT_INSTALL_BYTES_PER_SECOND};
 use crate::net::links::Links;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::runtime::background::may_block;
 use crate::stored::{StoredMembership, Vote};
-use crate::types::{NodeId, TypeConfig};
+use crate::types::{NodeId, RaftSnapshot, TypeConfig};
 
 const LOG_PROGRESS_EVERY: Duration = Duration::from_secs(30);
-
-#[derive(Debug, thiserror::Error)]
-#[error("unexpected response: {0}")]
-pub(super) struct UnexpectedResponse(pub(super) String);
 
 pub(super) struct SnapshotSender {
     pub(super) links: Links,
@@ -39,38 +35,37 @@ impl Drop for SnapshotSender {
 
 impl SnapshotSender {
     /// Sends a snapshot in chunks, resuming at the receiver's offset.
-    #[expect(clippy::result_large_err, reason = "openraft's error type")]
     pub(super) async fn send(
         self,
         vote: Vote,
-        snapshot: Snapshot<TypeConfig>,
+        snapshot: RaftSnapshot,
         time_limit: Duration,
-    ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         // An immediate retry would fail too, and any error but `Unreachable` makes openraft retry without a pause.
-        let retry_later = |error: &(dyn std::error::Error + 'static)| {
-            self.outgoing.record_outcome(self.node, Some(error.to_string()));
-            StreamingError::Unreachable(Unreachable::from(openraft::AnyError::error(error.to_string())))
+        let retry_later = |error: String| -> StreamingError<TypeConfig> {
+            self.outgoing.record_outcome(self.node, Some(error.clone()));
+            unreachable(error)
         };
         let rejected = |response: RpcResponse, request: &str| match response {
-            RpcResponse::Failed { code, why } => retry_later(&std::io::Error::other(format!("{why} ({code})"))),
-            other => retry_later(&UnexpectedResponse(format!("{other:?} to {request}"))),
+            RpcResponse::Failed { code, why } => retry_later(format!("{why} ({code})")),
+            other => retry_later(format!("unexpected response: {other:?} to {request}")),
         };
         let chunk_timeout = time_limit.max(SNAPSHOT_CHUNK_TIMEOUT_MIN);
         let call = async |request: &RpcRequest, time_limit: Duration| {
             self.links
                 .call(self.node, &self.address, Purpose::Bulk, request, time_limit)
                 .await
-                .map_err(|e| retry_later(&e))
+                .map_err(|error| retry_later(error.to_string()))
         };
         let unreadable = |error: std::io::Error| {
             self.outgoing.suspect_damage();
-            retry_later(&std::io::Error::other(format!("the leader cannot read its snapshot: {error}")))
+            retry_later(format!("the leader cannot read its snapshot: {error}"))
         };
 
         let file = may_block(|| File::open(&snapshot.snapshot.path)).map_err(unreadable)?;
         let size = file.metadata().map_err(unreadable)?.len();
-        let transfer = format!("{}-{size}", snapshot.meta.snapshot_id);
-        let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+        let (term, last_index) = snapshot.meta.last_log_id.map_or((0, 0), |last| (last.leader_id.term, last.index));
+        let transfer = format!("{term}-{last_index}-{size}");
         self.outgoing.record_chunk(self.node, last_index);
 
         // The receiver reports how much of this transfer it already has.

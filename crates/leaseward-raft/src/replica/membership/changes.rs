@@ -319,7 +319,7 @@ impl Members {
         ))
     }
 
-    /// Transfers leadership: waits until the target has the whole log, stops heartbeats, and asks it to campaign.
+    /// Transfers leadership: waits until the target has the whole log, and asks it to campaign.
     async fn transfer(&self, voters: &BTreeSet<NodeId>, membership: &Membership, to: Option<NodeId>) -> RpcResponse {
         let Some(core) = self.view.core() else { return no_leader() };
         let positions = |id: &NodeId| self.view.positions(core).get(id).copied();
@@ -366,8 +366,6 @@ impl Members {
         };
 
         let term = core.log.metrics().borrow().current_term;
-        // A guard, because a caller that disconnects cancels this future.
-        let silence = HeartbeatPause::begin(core);
         let response =
             self.node.call(target, peer_address, &RpcRequest::TakeOver { term }, Duration::from_secs(2)).await;
         // Writes need not wait for a target that does not respond.
@@ -383,7 +381,6 @@ impl Members {
         )
         .await
         .is_ok();
-        drop(silence);
         match (handed_over, response) {
             (true, _) => RpcResponse::Done,
             (false, Err(error)) => {
@@ -393,22 +390,6 @@ impl Members {
                 failed(Code::TransferFailed, format!("timed out waiting for node {name} to be elected leader"))
             }
         }
-    }
-}
-
-/// Suspends heartbeats until dropped, so that followers stop protecting a leader that is handing over.
-struct HeartbeatPause<'a>(&'a Core);
-
-impl<'a> HeartbeatPause<'a> {
-    fn begin(core: &'a Core) -> Self {
-        core.log.protect_leader(false);
-        Self(core)
-    }
-}
-
-impl Drop for HeartbeatPause<'_> {
-    fn drop(&mut self) {
-        self.0.log.protect_leader(true);
     }
 }
 

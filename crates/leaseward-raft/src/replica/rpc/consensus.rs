@@ -1,7 +1,9 @@
 //! Handles the requests of Raft peers: appends, votes, leadership confirmation and leadership transfer.
 
+use leaseward_state::feature::CONFLICT_HINTS;
+use leaseward_state::rules::SafetyRule;
 use leaseward_state::{Code, SessionId};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, VoteRequest};
 use tokio::time::Instant;
 
 use crate::net::wire::{Appended, RpcResponse};
@@ -12,7 +14,10 @@ use crate::stored::{Entry, LogPosition, Vote};
 use crate::types::NodeId;
 
 pub(super) async fn handle_vote(core: &RaftLog, vote: Vote, last: Option<LogPosition>) -> RpcResponse {
-    let request = VoteRequest { vote: vote.into(), last_log_id: last.map(Into::into) };
+    // A candidate has won a pre-vote, or was asked to take over. So it may succeed this node's leader, although openraft's
+    // lease has not expired.
+    let leadership_transfer_from = core.log.vote().map(Into::into);
+    let request = VoteRequest { vote: vote.into(), last_log_id: last.map(Into::into), leadership_transfer_from };
     let response = core.raft.vote(request).await;
     if response.as_ref().is_ok_and(|response| response.vote_granted) {
         core.elections.granted_vote(vote.node);
@@ -29,7 +34,7 @@ pub(super) async fn handle_vote(core: &RaftLog, vote: Vote, last: Option<LogPosi
     }
 }
 
-/// The leader wants this node to lead: campaign as soon as the others no longer protect the old leader.
+/// The leader wants this node to lead: campaign without a pre-vote.
 pub(super) async fn take_over(server: &PeerServer, core: &Core, term: u64) -> RpcResponse {
     if core.log.metrics().borrow().current_term != term {
         return failed(Code::TransferFailed, "the term has changed");
@@ -37,7 +42,7 @@ pub(super) async fn take_over(server: &PeerServer, core: &Core, term: u64) -> Rp
     if server.health.is_disk_full() {
         return failed(Code::DiskFull, "the node's disk is nearly full");
     }
-    match core.log.take_over(term, server.node.settings().timing.heartbeat).await {
+    match core.log.take_over(term).await {
         Ok(()) => RpcResponse::Done,
         Err(reason) => failed(Code::TransferFailed, reason),
     }
@@ -91,7 +96,7 @@ impl PeerServer {
         };
 
         self.view.leader_contact().vote(&vote);
-        // A leader commits only what its own disk has (`log_sync.rs`).
+        // A leader commits only what its own disk has (`network/pipeline.rs`).
         self.view.peer_acks().learn(committed.map(|at| (vote.node, at.index)).as_slice());
         // Recorded before the write: a slow local disk says nothing about the leader.
         if vote.committed && core.log.promised_vote().allows(&vote) {
@@ -111,34 +116,36 @@ impl PeerServer {
             return halted;
         }
 
-        let received_at = Instant::now();
+        let (received_at, is_heartbeat) = (Instant::now(), entries.is_empty());
         let request = AppendEntriesRequest {
             vote: vote.into(),
             prev_log_id: previous.map(Into::into),
             entries: entries.into_iter().map(Into::into).collect(),
             leader_commit: committed.map(Into::into),
         };
-        match core.raft.append_entries(request).await {
-            Ok(response) => RpcResponse::Appended(match response {
-                AppendEntriesResponse::Success => {
-                    // A heartbeat that is sent during a slow append carries no commit index.
-                    if let Some(position) = committed {
-                        self.view.freshness().record_commit(position.index, received_at, self.view.applied());
-                    }
-                    self.record_leader_contact(Appended::Success)
-                }
-                AppendEntriesResponse::PartialSuccess(at) => {
-                    self.record_leader_contact(Appended::Partial(at.map(Into::into)))
-                }
-                AppendEntriesResponse::Conflict => self.record_leader_contact(Appended::Conflict),
-                AppendEntriesResponse::HigherVote(vote) => Appended::HigherVote(vote.into()),
-            }),
-            Err(error) => failed(Code::Internal, error.to_string()),
+        let appended = match core.raft.append_entries(request).await {
+            Ok(Ok(_)) => Appended::Success,
+            Ok(Err(AppendError::Conflict { hint: Some(hint), .. })) if self.sends_hints() => {
+                Appended::ConflictWithHint(hint.log_ids.into_iter().map(Into::into).collect())
+            }
+            Ok(Err(AppendError::Conflict { .. })) => Appended::Conflict,
+            Ok(Err(AppendError::HigherVote(vote))) => return RpcResponse::Appended(Appended::HigherVote(vote.into())),
+            Err(error) => return failed(Code::Internal, error.to_string()),
+        };
+        self.view.leader_contact().leader();
+        if let Some(position) = committed.filter(|_| appended == Appended::Success) {
+            self.view.freshness().record_commit(position.index, received_at, self.view.applied());
         }
+
+        // The leader must not count a follower that can write nothing as part of its quorum.
+        if is_heartbeat {
+            core.log.sync().unless_stalled(self.node.settings().timing.heartbeat).await;
+        }
+        RpcResponse::Appended(appended)
     }
 
-    fn record_leader_contact(&self, response: Appended) -> Appended {
-        self.view.leader_contact().leader();
-        response
+    /// Returns whether every leader can read a conflict with a hint.
+    fn sends_hints(&self) -> bool {
+        self.view.feature_level() >= CONFLICT_HINTS && !SafetyRule::QuickSearch.is_disabled()
     }
 }

@@ -119,13 +119,9 @@ impl PeerServer {
         };
         self.health.incoming_failure.lock().expect("lock is not poisoned").take();
 
-        let meta = SnapshotMeta {
-            last_log_id: last.map(Into::into),
-            last_membership: membership.into(),
-            snapshot_id: transfer.to_owned(),
-        };
+        let meta = SnapshotMeta { last_log_id: last.map(Into::into), last_membership: membership.into() };
         self.snapshots.swap_received(Some((snapshot.path.clone(), head, state)));
-        let snapshot = Snapshot { meta, snapshot: Box::new(snapshot) };
+        let snapshot = Snapshot { meta, snapshot };
         core.log.last_ack().give_to_all();
         let installed = core.raft.install_full_snapshot(vote.into(), snapshot).await;
         self.snapshots.swap_received(None);

@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use leaseward_state::Term;
-use openraft::error::{InitializeError, RaftError};
-use openraft::{Config, SnapshotPolicy};
+use openraft::errors::{InitializeError, RaftError};
+use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::consensus::Raft;
 use crate::consensus::confirm::{Confirmer, Rounds};
 use crate::consensus::disk_speed::DiskSpeed;
 use crate::consensus::election::{
@@ -19,12 +21,12 @@ use crate::consensus::election::{
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::leader_probe::LeaderProbe;
 use crate::consensus::leader_ready;
-use crate::consensus::network::Network;
 use crate::consensus::network::commit_notice::Readers;
+use crate::consensus::network::{CoreMetrics, Network};
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::consensus::workers::Workers;
 use crate::database::{DatabaseLog, Node};
-use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
+use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX, VOTE_WITHIN};
 use crate::net::Executors;
 use crate::replica::health::Health;
 use crate::replica::housekeeping;
@@ -33,7 +35,6 @@ use crate::replica::log::{Log, RaftLog};
 use crate::replica::open::OpenedStores;
 use crate::replica::view::NodeView;
 use crate::storage::snapshot::Snapshots;
-use crate::types::Raft;
 
 pub(super) struct LogStarter<'a> {
     pub(super) node: &'a LocalNode,
@@ -83,41 +84,21 @@ impl LogStarter<'_> {
         leadership: watch::Sender<Option<Term>>,
     ) -> Result<(Log, Confirmer), String> {
         let OpenedStores { log, machine, membership, .. } = opened;
-        if election::has_other_voters(self.node.id(), &membership) && log.resign(self.node.id()) {
+        // A restarted leader must win a new term. With other voters, it begins with a pre-vote, so that it does not disturb
+        // a successor.
+        let needs_pre_vote = election::has_other_voters(self.node.id(), &membership);
+        if needs_pre_vote && log.vote().is_some_and(|vote| vote.committed && vote.node == self.node.id()) {
             self.view.leader_contact().lost_leader();
         }
+        let config = config(self.node.settings().timing.heartbeat, !needs_pre_vote)?;
 
-        let heartbeat = self.node.settings().timing.heartbeat.as_millis() as u64;
-        let config = Config {
-            cluster_name: "leaseward".into(),
-            heartbeat_interval: heartbeat,
-            election_timeout_min: heartbeat + 1,
-            election_timeout_max: heartbeat + 2,
-            enable_elect: false,
-            snapshot_policy: SnapshotPolicy::Never,
-            // Only housekeeping.rs purges the log.
-            max_in_snapshot_log_to_keep: u64::MAX,
-            install_snapshot_timeout: 60_000,
-            max_payload_entries: APPEND_ENTRIES_MAX,
-            ..Config::default()
-        };
-        const { assert!(APPEND_BYTES_MAX < FRAME_BYTES_MAX, "an append fits a frame") };
-        let config = match config.validate() {
-            // With its election timer off, openraft uses these only to refuse votes after an append, and pre-vote makes
-            // that unnecessary. Validation assumes that the timer is on, and would require more than a heartbeat.
-            Ok(config) => Arc::new(Config { election_timeout_min: 1, election_timeout_max: 2, ..config }),
-            Err(error) => return Err(format!("invalid openraft configuration: {error}")),
-        };
-
-        let (metrics, readers) = (log.sync().core_metrics(), Readers::default());
+        let (metrics, readers) = (CoreMetrics::default(), Readers::default());
         let Executors { consensus, general } = self.node.executors();
         let (workers, disk_speed) = (Workers::new(general.clone()), DiskSpeed::default());
         let network = Network {
             links: self.node.links().clone(),
             ballots: self.ballots.clone(),
             outgoing: self.outgoing.clone(),
-            promised_vote: log.promised_vote(),
-            samples: log.samples(),
             metrics: Arc::clone(&metrics),
             sync: log.sync().clone(),
             readers: readers.clone(),
@@ -172,4 +153,32 @@ impl LogStarter<'_> {
         self.node.spawn(housekeeping::watchdog(raft.clone(), self.node.settings().fatal.clone()));
         Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections, readers, disk_speed })), confirmer))
     }
+}
+
+/// Returns openraft's settings. `docs/design/consensus.md` has the reasons.
+fn config(heartbeat: Duration, campaigns_at_restart: bool) -> Result<Arc<Config>, String> {
+    /// openraft refuses writes once no quorum has responded for this long. Confirmation rounds decide that instead.
+    const LEADER_LEASE: Duration = Duration::from_secs(365 * 86_400);
+    const { assert!(APPEND_BYTES_MAX < FRAME_BYTES_MAX, "an append fits a frame") };
+
+    let config = Config {
+        cluster_name: "leaseward".into(),
+        heartbeat_interval: heartbeat.as_millis() as u64,
+        // `election.rs` starts the elections. That leaves these two as the timeout of a vote, and the leader's lease.
+        enable_elect: false,
+        election_timeout_min: (heartbeat + VOTE_WITHIN).as_millis() as u64,
+        election_timeout_max: LEADER_LEASE.as_millis() as u64,
+        enable_leader_restore: Some(campaigns_at_restart),
+        // A leader hands over before it is removed.
+        removed_leader_step_down: StepDownPolicy::Never,
+        // A follower that has lost uncommitted entries gets them again. One that has lost more is quarantined.
+        allow_log_reversion: Some(true),
+        snapshot_policy: SnapshotPolicy::Never,
+        // Only housekeeping.rs purges the log.
+        max_in_snapshot_log_to_keep: u64::MAX,
+        install_snapshot_timeout: 60_000,
+        max_payload_entries: APPEND_ENTRIES_MAX,
+        ..Config::default()
+    };
+    config.validate().map(Arc::new).map_err(|error| format!("invalid openraft configuration: {error}"))
 }

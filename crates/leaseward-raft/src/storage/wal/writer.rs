@@ -29,10 +29,10 @@ pub(super) type WriteCallback = Box<dyn FnOnce(io::Result<Vec<EntryLocation>>) +
 pub(super) type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
 enum Job {
-    Write { records: Vec<Record>, callback: WriteCallback },
+    Write { records: Vec<Record>, lazy: Option<Record>, callback: WriteCallback },
     Purged,
     Ping(oneshot::Sender<()>),
-    Stop,
+    Stop { lazy: Option<Record> },
 }
 
 /// Counters of the thread's work.
@@ -71,7 +71,7 @@ impl Jobs {
 pub struct Writer {
     jobs: Jobs,
     files: Arc<Mutex<BTreeMap<u64, Arc<dyn DiskFile>>>>,
-    lazy: Arc<Mutex<Option<Record>>>,
+    lazy: Mutex<Option<Record>>,
     stats: Arc<WriterStats>,
     pub(crate) sync_times: Arc<SyncTimes>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -89,7 +89,7 @@ impl Writer {
         fatal: Arc<dyn Fn(&str) + Send + Sync>,
     ) -> io::Result<Self> {
         let files = Arc::new(Mutex::new(wal.files()));
-        let lazy = Arc::default();
+        let lazy = Mutex::default();
         let stats = Arc::new(WriterStats::default());
         let sync_times = Arc::<SyncTimes>::default();
         let thread = Thread {
@@ -98,7 +98,6 @@ impl Writer {
             segment_bytes,
             fatal,
             files: Arc::clone(&files),
-            lazy: Arc::clone(&lazy),
             stats: Arc::clone(&stats),
             sync_times: Arc::clone(&sync_times),
             failed: None,
@@ -130,17 +129,22 @@ impl Writer {
     /// Writes the records as one batch, possibly together with others, and calls `callback` once they are durable.
     /// Blocks while the queue is full.
     pub fn write(&self, records: Vec<Record>, callback: Box<dyn FnOnce(io::Result<Vec<EntryLocation>>) + Send>) {
-        if let Err(refused) = self.jobs.send(Job::Write { records, callback })
+        if let Err(refused) = self.jobs.send(Job::Write { records, lazy: self.take_lazy(), callback })
             && let Job::Write { callback, .. } = refused
         {
             callback(Err(io::Error::other("the log is closed")));
         }
     }
 
-    /// Writes a record together with the next batch. A crash may lose it, so use this only for a record that merely
-    /// saves work after a restart. It replaces an earlier such record that is still unwritten.
+    /// Writes a record together with the next write, and so after all that are queued now. A crash may lose it, so use
+    /// this only for a record that merely saves work after a restart. It replaces an earlier such record that is still
+    /// unwritten.
     pub fn write_lazily(&self, record: Record) {
         *self.lazy.lock().expect("lock is not poisoned") = Some(record);
+    }
+
+    fn take_lazy(&self) -> Option<Record> {
+        self.lazy.lock().expect("lock is not poisoned").take()
     }
 
     /// Returns a receiver that completes once the thread has reached this point of its queue, or has ended. Writes
@@ -160,7 +164,7 @@ impl Writer {
     pub fn close(&self) {
         let thread = self.thread.lock().expect("lock is not poisoned").take();
         if let Some(thread) = thread {
-            self.jobs.send(Job::Stop).ok();
+            self.jobs.send(Job::Stop { lazy: self.take_lazy() }).ok();
             thread.join().ok();
         }
     }
@@ -195,7 +199,6 @@ struct Thread {
     segment_bytes: u64,
     fatal: Fatal,
     files: Arc<Mutex<BTreeMap<u64, Arc<dyn DiskFile>>>>,
-    lazy: Arc<Mutex<Option<Record>>>,
     stats: Arc<WriterStats>,
     sync_times: Arc<SyncTimes>,
     stall_warned: Option<Instant>,
@@ -208,19 +211,20 @@ struct Thread {
 impl Thread {
     /// Runs a job and those queued behind it, with one sync for all their records. Returns false after [`Job::Stop`].
     fn run_jobs(&mut self, first: Job, mut more: impl FnMut() -> Option<Job>) -> bool {
-        let mut waiting = Vec::new();
+        let (mut waiting, mut newest_lazy) = (Vec::new(), None);
         let (mut stop, mut purge) = (false, false);
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(job) = next {
             match job {
-                Job::Write { records, callback } => {
+                Job::Write { records, lazy, callback } => {
+                    newest_lazy = lazy.or(newest_lazy);
                     bytes += records.iter().map(|record| record.payload.len()).sum::<usize>();
                     waiting.push((records, callback));
                 }
                 Job::Purged => purge = true,
                 Job::Ping(reached) => _ = reached.send(()),
-                Job::Stop => stop = true,
+                Job::Stop { lazy } => (stop, newest_lazy) = (true, lazy.or(newest_lazy)),
             }
             // Stop collecting after a quarter of a segment, so that a commit fits in one segment.
             let full = bytes as u64 > self.segment_bytes / 4;
@@ -228,9 +232,7 @@ impl Thread {
         }
 
         // Write before deleting segments, so that every record queued before the purge is durable.
-        if !waiting.is_empty() || purge || stop {
-            self.write(waiting);
-        }
+        self.write(waiting, newest_lazy);
         if purge && self.failed.is_none() {
             if let Err(error) = self.wal.remove_purged() {
                 self.fail(&error);
@@ -238,12 +240,9 @@ impl Thread {
             self.publish_files();
         }
 
-        // Write a lazy record that arrived meanwhile, and let no helper thread outlive the log.
-        if stop {
-            self.write(Vec::new());
-            if let Some(preparing) = self.preparing.take() {
-                preparing.join().ok();
-            }
+        // Let no helper thread outlive the log.
+        if let Some(preparing) = self.preparing.take_if(|_| stop) {
+            preparing.join().ok();
         }
         !stop
     }
@@ -263,7 +262,7 @@ impl Thread {
         }
     }
 
-    fn write(&mut self, jobs: Vec<(Vec<Record>, WriteCallback)>) {
+    fn write(&mut self, jobs: Vec<(Vec<Record>, WriteCallback)>, lazy: Option<Record>) {
         let mut records = Vec::new();
         let mut counts = Vec::with_capacity(jobs.len());
         let mut callbacks = Vec::with_capacity(jobs.len());
@@ -273,9 +272,7 @@ impl Thread {
             callbacks.push(callback);
         }
         // The lazy record goes last, so that the locations before it line up with the jobs.
-        if let Some(lazy) = self.lazy.lock().expect("lock is not poisoned").take() {
-            records.push(lazy);
-        }
+        records.extend(lazy);
         if records.is_empty() {
             return;
         }
