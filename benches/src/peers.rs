@@ -4,6 +4,7 @@
 //! measures all of them. They take turns for several rounds, and a ratio compares figures of one round, so that a
 //! machine whose speed drifts cannot fake a gain.
 
+mod distance;
 mod etcd;
 mod kernel;
 mod keys;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use self::rows::{KEY_ROWS, LEASE_ROWS, SCALE_ROWS, SLOW_ROWS, Workload, measure};
+use self::rows::{DISTANT_ROWS, KEY_ROWS, LEASE_ROWS, SCALE_ROWS, SLOW_ROWS, Workload, measure};
 use crate::figures::{percentile, ratio};
 use crate::floor;
 use crate::holder::{Http, Library, Result};
@@ -28,7 +29,7 @@ const OURS: [&str; 3] = ["library", "http", "grpc"];
 const PEERS: [&str; 2] = ["etcd", "zookeeper"];
 
 /// The compared figures, by row and key.
-const FIGURES: [(&str, &str); 19] = [
+const FIGURES: [(&str, &str); 20] = [
     ("acquire-rate", "per_second"),
     ("acquire-latency", "p50_us"),
     ("acquire-latency", "p99_us"),
@@ -38,6 +39,7 @@ const FIGURES: [(&str, &str); 19] = [
     ("slow-acquire-rate", "per_second"),
     ("slow-acquire-latency", "p50_us"),
     ("slow-acquire-latency", "p99_us"),
+    ("distant-acquire-rate", "per_second"),
     ("put-rate", "per_second"),
     ("get-rate", "per_second"),
     ("put-latency", "p50_us"),
@@ -52,7 +54,8 @@ const FIGURES: [(&str, &str); 19] = [
 
 /// Measures every row.
 pub(crate) async fn all() -> Value {
-    compare(&[&OURS[..], &PEERS[..]].concat(), &[LEASE_ROWS, SLOW_ROWS, KEY_ROWS, SCALE_ROWS].concat(), 7).await
+    compare(&[&OURS[..], &PEERS[..]].concat(), &[LEASE_ROWS, SLOW_ROWS, DISTANT_ROWS, KEY_ROWS, SCALE_ROWS].concat(), 7)
+        .await
 }
 
 /// Measures only the key-value rows, with fewer leader kills.

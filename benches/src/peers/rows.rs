@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::distance::{self, Distance};
 use super::keys::{self, Operation, SMALL};
 use super::slow_disk;
 use super::system::{CLIENTS, Client, NODES, OUTSTANDING, System, in_parallel};
@@ -22,6 +23,9 @@ pub(super) const LEASE_ROWS: &[&str] = &["acquire-rate", "acquire-latency", "ren
 
 /// The rows in which each sync takes about 1 ms.
 pub(super) const SLOW_ROWS: &[&str] = &["slow-acquire-rate", "slow-acquire-latency"];
+
+/// The row with 1 ms of delay between the nodes.
+pub(super) const DISTANT_ROWS: &[&str] = &["distant-acquire-rate"];
 
 /// The rows that need the etcd API.
 pub(super) const KEY_ROWS: &[&str] =
@@ -53,13 +57,19 @@ pub(super) async fn measure<S: System>(name: &str, workload: &Workload) -> Resul
         eprintln!("left out: {reason}");
         return Ok(json!({ "left_out": reason }));
     }
-    let groups: &[&[&str]] =
-        if S::Client::IS_GRPC { &[LEASE_ROWS, SLOW_ROWS, KEY_ROWS, SCALE_ROWS] } else { &[LEASE_ROWS, SLOW_ROWS] };
+    let mut groups = vec![LEASE_ROWS, SLOW_ROWS, DISTANT_ROWS];
+    groups.extend(S::Client::IS_GRPC.then_some([KEY_ROWS, SCALE_ROWS]).into_iter().flatten());
     let mut figures = json!({});
     for group in groups.iter().filter(|group| group.iter().any(|row| workload.rows.contains(row))) {
-        let mut system = if *group == SLOW_ROWS {
+        if *group == DISTANT_ROWS && !Distance::is_available() {
+            eprintln!("left out: the delay between the nodes needs root and nftables");
+            continue;
+        }
+        let (runtime, distance) = (Handle::current(), (*group == DISTANT_ROWS).then(Distance::start).transpose()?);
+        let mut system = if let Some(distance) = &distance {
+            distance.within(|| runtime.block_on(S::start()))??
+        } else if *group == SLOW_ROWS {
             figures["slow_fdatasync_us"] = slow_disk::fdatasync()?;
-            let runtime = Handle::current();
             slow_disk::within(|| runtime.block_on(S::start()))??
         } else {
             S::start().await?
@@ -83,7 +93,7 @@ async fn run<S: System>(
     let node = ready(system).await?;
     let leader = system.address(node);
     figures["version"] = json!(system.version().await?);
-    if group == LEASE_ROWS || group == SLOW_ROWS {
+    if [LEASE_ROWS, SLOW_ROWS, DISTANT_ROWS].contains(&group) {
         check_exclusion::<S::Client>(leader).await?;
         acquires::<S::Client>(leader, Meter::new(&*system, node), CLIENTS, workload.warm_up).await?;
     } else if group == KEY_ROWS {
@@ -94,7 +104,9 @@ async fn run<S: System>(
         let (leader, follower) = (system.address(node), system.address((node + 1) % NODES));
         let meter = || Meter::new(&*system, node);
         let load = async |span| match row {
-            "acquire-rate" | "slow-acquire-rate" => acquires::<S::Client>(leader, meter(), CLIENTS, span).await,
+            "acquire-rate" | "slow-acquire-rate" | "distant-acquire-rate" => {
+                acquires::<S::Client>(leader, meter(), CLIENTS, span).await
+            }
             "acquire-latency" | "slow-acquire-latency" => acquires::<S::Client>(leader, meter(), 1, span).await,
             "put-rate" => SMALL.load(leader, Operation::Put, CLIENTS, span).await,
             "get-rate" => SMALL.load(leader, Operation::Get, CLIENTS, span).await,
@@ -114,6 +126,8 @@ async fn run<S: System>(
         };
         if group == SLOW_ROWS {
             figures[row]["p50_syncs"] = slow_disk::p50_in_syncs(&figures[row], &figures["slow_fdatasync_us"])?;
+        } else if group == DISTANT_ROWS {
+            distance::check(&figures[row])?;
         }
         eprintln!("{name}: {row}: {}", figures[row]);
     }

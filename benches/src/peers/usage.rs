@@ -1,7 +1,7 @@
 //! Counts the context switches and CPU time of the nodes and the client during the timed spans of a row.
 //!
 //! Linux reports context switches only for live threads, so a thread that exits within a span adds only its CPU time.
-//! The threads of [`slow_disk`] run in the client's process, but are not counted.
+//! The threads of [`slow_disk`] and [`distance`] run in the client's process, but are not counted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use std::{fs, io};
 use serde_json::{Value, json};
 
 use super::system::{NODES, System};
-use super::{kernel, slow_disk};
+use super::{distance, kernel, slow_disk};
 use crate::figures::ratio;
 
 #[derive(Clone, Copy, Default)]
@@ -49,7 +49,7 @@ impl Thread {
     fn read(dir: &Path) -> Option<Self> {
         let status = fs::read_to_string(dir.join("status")).ok()?;
         let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        if field("Name:")? == slow_disk::THREAD {
+        if [slow_disk::THREAD, distance::THREAD].contains(&field("Name:")?) {
             let nanos = fs::read_to_string(dir.join("schedstat")).ok()?.split(' ').next()?.parse().ok()?;
             return Some(Self { excluded_cpu: Duration::from_nanos(nanos), ..Self::default() });
         }
