@@ -5,6 +5,7 @@
 mod compare;
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -65,8 +66,12 @@ fn run_all(options: &Options<'_>) -> Result<bool, String> {
     for name in names {
         let program = if is_state_machine(name) { STATE_MACHINE } else { "leaseward-benches" };
         let command = || {
-            let mut command = Command::new(target().join(profile).join(program));
-            command.arg(name);
+            let mut command = Command::new("env");
+            // One row of `peers` adds firewall rules, which must not be the host's.
+            if *name == "peers" && fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0) {
+                command.args(["unshare", "--net", "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"]);
+            }
+            command.arg(target().join(profile).join(program)).arg(name);
             command
         };
         passed &= match &earlier {

@@ -2,6 +2,8 @@
 //!
 //! The nodes inherit a group ID, and nftables redirects the loopback connections that this group opens to a relay in this
 //! process. So no system needs other addresses, and the clients' connections are not delayed.
+//!
+//! Invariant: the rules are added only in a network namespace without routes, so the host's firewall never changes.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -42,14 +44,14 @@ pub(super) struct Distance(());
 
 impl Distance {
     pub(super) fn is_available() -> bool {
-        rustix::process::geteuid().is_root() && is_installed("nft")
+        // The first line is the header.
+        let is_isolated = std::fs::read_to_string("/proc/self/net/route").is_ok_and(|text| text.lines().count() <= 1);
+        is_isolated && rustix::process::geteuid().is_root() && is_installed("nft")
     }
 
     pub(super) fn start() -> Result<Self> {
         let port = RELAY.as_ref().map_err(|error| format!("cannot start the relay: {error}"))?;
         let rule = format!("meta skgid {GROUP} ip daddr 127.0.0.0/8 meta l4proto tcp redirect to :{port}");
-        // A run that was killed has left its table.
-        nft(&format!("add table {TABLE}; delete table {TABLE}"))?;
         nft(&format!("add table {TABLE} {{ chain out {{ type nat hook output priority -100; {rule}; }}; }}"))?;
         Ok(Self(()))
     }
@@ -83,7 +85,12 @@ fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
 }
 
 fn relay(caller: TcpStream) -> io::Result<()> {
-    let callee = TcpStream::connect(rustix::net::sockopt::ip_original_dst(&caller)?)?;
+    // A connection to the relay itself would be relayed without end.
+    let destination = rustix::net::sockopt::ip_original_dst(&caller)?;
+    if caller.local_addr()?.port() == destination.port() {
+        return Ok(());
+    }
+    let callee = TcpStream::connect(destination)?;
     forward(caller.try_clone()?, callee.try_clone()?)?;
     forward(callee, caller)
 }

@@ -62,7 +62,9 @@ pub(super) async fn measure<S: System>(name: &str, workload: &Workload) -> Resul
     let mut figures = json!({});
     for group in groups.iter().filter(|group| group.iter().any(|row| workload.rows.contains(row))) {
         if *group == DISTANT_ROWS && !Distance::is_available() {
-            eprintln!("left out: the delay between the nodes needs root and nftables");
+            eprintln!(
+                "left out: the delay between the nodes needs root, nftables and a network namespace without routes"
+            );
             continue;
         }
         let (runtime, distance) = (Handle::current(), (*group == DISTANT_ROWS).then(Distance::start).transpose()?);
