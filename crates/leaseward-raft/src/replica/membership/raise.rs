@@ -36,10 +36,9 @@ const DATABASE_WAIT: Duration = Duration::from_secs(3);
 enum Step {
     /// A peer is too old, as this text says.
     Stop(String),
-    /// These nodes have not reported.
-    Wait(String),
-    /// This node leads and cannot raise the level yet, but these nodes of the previous release can serve meanwhile.
-    HandOver(BTreeSet<NodeId>),
+    /// The `silent` nodes have not reported. If this node leads, one of the `successors` can serve meanwhile, because
+    /// they run the previous release.
+    Wait { silent: String, successors: BTreeSet<NodeId> },
     /// This node leads, and every node supports this level.
     Raise(u32),
     /// This leader runs the previous release, which raises the level only on request.
@@ -56,8 +55,7 @@ fn next_step(nodes: &[Support], leads: bool, leader: Option<NodeId>) -> Step {
     let silent: Vec<_> = nodes.iter().filter(|node| node.level.is_none()).map(|node| node.name.as_str()).collect();
     if !silent.is_empty() {
         let earlier = nodes.iter().filter(|node| leads && node.level == Some(PREVIOUS_LEVEL));
-        let earlier: BTreeSet<_> = earlier.map(|node| node.id).collect();
-        return if earlier.is_empty() { Step::Wait(silent.join(", ")) } else { Step::HandOver(earlier) };
+        return Step::Wait { silent: silent.join(", "), successors: earlier.map(|node| node.id).collect() };
     }
     if leads {
         return nodes.iter().filter_map(|node| node.level).min().map_or(Step::Follow, Step::Raise);
@@ -127,8 +125,12 @@ pub(crate) async fn run(
         let fatal = &members.node.settings().fatal;
         match (step, term) {
             (Step::Stop(why), _) => return fatal(&format!("{why} ({})", Code::PeerTooOld)),
-            (Step::Wait(silent), _) if waits_since.get_or_insert_with(Instant::now).elapsed() >= WARN_AFTER => {
-                if !std::mem::replace(&mut has_logged, true) {
+            (Step::Wait { silent, successors }, _) => {
+                if !successors.is_empty() {
+                    drop(members.offer_leadership(|id| successors.contains(&id)).await);
+                }
+                let is_overdue = waits_since.get_or_insert_with(Instant::now).elapsed() >= WARN_AFTER;
+                if is_overdue && !std::mem::replace(&mut has_logged, true) {
                     error!(
                         "this node serves nothing until the cluster is raised from feature level {}, and that needs a \
                          response from {silent}: start the missing nodes with this release ({})",
@@ -137,7 +139,6 @@ pub(crate) async fn run(
                     );
                 }
             }
-            (Step::HandOver(earlier), _) => drop(members.offer_leadership(|id| earlier.contains(&id)).await),
             (Step::Raise(supported), Some(term)) => {
                 let is_patient = complete_since.get_or_insert_with(Instant::now).elapsed() < DATABASE_WAIT;
                 match members.database_objection(supported).await {
@@ -198,6 +199,10 @@ mod tests {
         next_step(&nodes, leads, leader)
     }
 
+    fn waits_for_n3(successors: &[NodeId]) -> Step {
+        Step::Wait { silent: "n3".into(), successors: successors.iter().copied().collect() }
+    }
+
     const NEW: Option<u32> = Some(PREVIOUS_LEVEL + 1);
     const PREVIOUS: Option<u32> = Some(PREVIOUS_LEVEL);
 
@@ -211,15 +216,15 @@ mod tests {
 
     #[test]
     fn leader_raises_only_to_what_every_node_has_reported() {
-        assert_eq!(step([NEW, NEW, None], true, None), Step::Wait("n3".into()));
+        assert_eq!(step([NEW, NEW, None], true, None), waits_for_n3(&[]));
         assert_eq!(step([NEW, NEW, PREVIOUS], true, None), Step::Raise(PREVIOUS_LEVEL));
         assert_eq!(step([NEW; 3], true, None), Step::Raise(PREVIOUS_LEVEL + 1));
     }
 
     #[test]
     fn leader_that_must_wait_hands_over_to_the_previous_release() {
-        assert_eq!(step([NEW, PREVIOUS, None], true, None), Step::HandOver([2].into()));
-        assert_eq!(step([NEW, PREVIOUS, None], false, Some(2)), Step::Wait("n3".into()));
+        assert_eq!(step([NEW, PREVIOUS, None], true, None), waits_for_n3(&[2]));
+        assert_eq!(step([NEW, PREVIOUS, None], false, Some(2)), waits_for_n3(&[]));
     }
 
     #[test]
