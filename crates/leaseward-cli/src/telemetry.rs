@@ -98,7 +98,7 @@ pub(crate) fn set_level(level: &str) {
     }
 }
 
-/// Returns the filter for a `log.level`. Unless that asks for more, it leaves out openraft, which logs an error for each
+/// Returns the filter for a `log.level`. Unless that asks for more, it leaves out openraft, which warns of each
 /// failed attempt to reach a peer. The node reports an unreachable peer once, and any error that stops the core.
 fn directives(level: &str) -> String {
     let is_verbose = ["debug", "trace", "openraft"].iter().any(|word| level.contains(word));

@@ -48,4 +48,5 @@ pub use types::{NodeId, NodeInfo, VotingEligibility};
 
 /// Log targets under which openraft reports every failed attempt to reach a peer, dozens of times a second. Fatal
 /// errors of the core are logged under other targets.
-pub const REPETITIONS: [&str; 2] = ["openraft::replication", "openraft::engine::handler::replication_handler"];
+pub const REPETITIONS: [&str; 3] =
+    ["openraft::replication", "openraft::engine::handler::replication_handler", "openraft::core::heartbeat"];

@@ -1,6 +1,6 @@
 //! Keeps openraft out of the host's log, unless the host enables it by name at the debug level.
 //!
-//! openraft logs every failed attempt to reach a peer as an error, dozens of times a second. The node itself reports an
+//! openraft warns of every failed attempt to reach a peer, dozens of times a second. The node itself reports an
 //! unreachable peer once, and reports the errors that stop the core.
 
 use std::cell::OnceCell;

@@ -104,7 +104,13 @@ impl NetStreamAppend<TypeConfig> for Peer {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let pipeline = Pipeline::new(self, input.boxed(), option.hard_ttl());
-        let responses = unfold(pipeline, |mut pipeline| async { Some((pipeline.next().await?, pipeline)) });
+        // An error ends the stream, because openraft drains a closed one without regard to errors.
+        let responses = unfold(Some(pipeline), |pipeline| async {
+            let mut pipeline = pipeline?;
+            let response = pipeline.next().await?;
+            let rest = response.is_ok().then_some(pipeline);
+            Some((response, rest))
+        });
         Box::pin(ready(Ok(responses.boxed())))
     }
 }

@@ -157,6 +157,11 @@ impl Peer {
         let network = &self.network;
         network.workers.unless_stuck(heartbeat).await;
         network.sync.unless_stalled(heartbeat).await;
+        // After a downgrade to 0.1.2, a sole voter resumes its term, and would replace an entry that its disk had lost
+        // without a standby noticing. No commit waits for a standby, so this delays none.
+        if let Some(last) = last.filter(|_| self.has_sole_voter()) {
+            network.sync.synced(last.index).await.map_err(unreachable::<RPCError<_>>)?;
+        }
 
         let sent = Instant::now();
         let time_limit = if self.is_for_heartbeats { heartbeat } else { APPENDED_WITHIN };
@@ -188,6 +193,15 @@ impl Peer {
             Some(previous) => Ok(Err(AppendError::Conflict { log_id: previous.into(), hint })),
             None => Err(unreachable("the node reports a conflict at the start of the log")),
         }
+    }
+
+    fn has_sole_voter(&self) -> bool {
+        self.network.metrics.get().is_some_and(|metrics| {
+            let metrics = metrics.borrow();
+            [&metrics.membership_config, &metrics.committed_membership_config]
+                .iter()
+                .any(|m| m.voter_ids().count() == 1)
+        })
     }
 
     /// Returns whether an uncommitted entry would remove the node's vote. With that entry, the node would neither

@@ -168,6 +168,24 @@ mod timed {
         purged.send_replace(Some(6));
         let error = responses.next().await.expect("a response").expect_err("the stream fails");
         assert!(error.to_string().contains("being purged"), "{error}");
+        assert!(responses.next().await.is_none(), "openraft polls a closed stream until it ends");
+    }
+
+    #[tokio::test]
+    async fn sole_voter_sends_only_what_its_disk_has() {
+        let (mut peer, mut appends) = connect().await;
+        let membership = Membership { voters: vec![[1].into()], ..Membership::default() };
+        let committed_membership_config = Arc::new(StoredMembership { at: None, membership }.into());
+        let (_core, reported) = watch::channel(Metrics { committed_membership_config, ..Metrics::new_initial(1) });
+        peer.network.metrics.get_or_init(|| reported);
+        let sync = peer.network.sync.clone();
+        sync.begin(Some(5));
+        let follow = async {
+            receive(&mut appends, 0).await;
+            sync.end(true);
+            receive(&mut appends, 1).await.remove(0).1.send(Appended::Success).expect("awaited");
+        };
+        assert_eq!(tokio::join!(responses(&mut peer, vec![request(5, 5)]), follow).0, acknowledged([5]));
     }
 
     #[tokio::test]

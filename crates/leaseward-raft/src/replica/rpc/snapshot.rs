@@ -103,8 +103,8 @@ impl PeerServer {
             }
         };
 
-        // The core purges the log during the installation, so the snapshot gets its final name first. Otherwise a crash
-        // could leave neither. An outdated snapshot is not adopted, and the core ignores it.
+        // The snapshot gets its final name first, so that a crash during the installation does not lose it. An outdated
+        // snapshot is not adopted, and the core ignores it.
         let (snapshots, applied) = (self.snapshots.clone(), head.applied.clone());
         let adopted = background::blocking(move || {
             let newer = |(_, newest): (_, SnapshotHead)| applied.position > newest.applied.position;
