@@ -389,7 +389,14 @@ mod alone {
             "--overlap",
             "2",
         ]);
-        program.args(["--hosts", "3", "--for", "8s", "--seed", "3355", "--out"]).arg(out.path());
+        // Few seeds fit the four faults that are checked below into so short a run.
+        let possible = [Nemesis::Partition, Nemesis::Power, Nemesis::DiskFull, Nemesis::PauseHost, Nemesis::WallClock];
+        let fits = |seed: &u64| {
+            let faults = schedule(*seed, &possible, 3, Duration::from_secs(8), 2);
+            faults.len() == 4 && faults.iter().all(|fault| fault.nemesis != Nemesis::PauseHost)
+        };
+        let seed = (0..1_000_000).find(fits).expect("a seed").to_string();
+        program.args(["--hosts", "3", "--for", "8s", "--seed", &seed, "--out"]).arg(out.path());
         let output = program.output().expect("it starts");
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         println!("{stdout}{}", String::from_utf8_lossy(&output.stderr));
