@@ -22,7 +22,7 @@ const UNREAD: usize = 300;
 const MEMORY_MAX: u64 = 600;
 
 /// Puts a key, with retries, and returns the revision.
-async fn put(lab: &Lab, voter: usize, key: &str, bytes: usize) -> i64 {
+pub(crate) async fn put(lab: &Lab, voter: usize, key: &str, bytes: usize) -> i64 {
     let put =
         async |lab: &Lab| Client::connect(lab.etcd(voter)).await.ok()?.put(key, vec![7; bytes]).await.ok()?.header;
     lab.until_some("a put succeeds", put).await.revision

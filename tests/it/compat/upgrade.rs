@@ -5,16 +5,18 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use leaseward::Cluster;
 use leaseward_state::feature::PREVIOUS_LEVEL;
 use leaseward_test_support::left_out;
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::site::Site;
-use leaseward_tests::{Lab, Plan, WAIT_MAX, binary, local};
+use leaseward_tests::{Lab, Plan, SHORT_LOG, WAIT_MAX, binary, local, snapshots_installed};
 use serde_json::Value;
 
 use super::{etcd_call, field, output};
+use crate::etcd_faults::put;
 
 /// Returns the binary that `cargo xtask` has built for a release, in the directory `LEASEWARD_RELEASES`. The previous
 /// release has the age 0.
@@ -93,6 +95,53 @@ async fn in_plaintext_no_server_restarts() {
     assert!(!backups["nodes"][0]["every"].is_null(), "an upgraded node has a schedule: {backups}");
     crate::tls::migration::migrate(&lab, lease).await;
     lab.works(&["server", "move", "web", "--to", "m2"]);
+}
+
+async fn voters_up(lab: &Lab) -> Option<usize> {
+    Some(lab.status().await?["voters"].as_array()?.iter().filter(|voter| voter["up"] == true).count())
+}
+
+/// The two releases use different versions of openraft.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_of_either_release_sends_a_snapshot_to_the_other_and_changes_the_voters() {
+    let Some(released) = released(0) else { return };
+    let plan = Plan { binary: Some(released.clone()), etcd: true, voter_settings: SHORT_LOG, ..Plan::default() };
+    let mut lab = Lab::start(plan).await;
+    let (binaries, logs) = ([released, binary(), binary()], lab.dir().join("log"));
+    let restart = async |lab: &mut Lab, voter: usize| {
+        lab.kill_voter(voter);
+        lab.set_binary(binaries[voter].clone());
+        lab.start_voter(voter);
+        put(lab, voter, "key", 1).await;
+        lab.until("all three vote", voters_up, 3).await;
+    };
+    for voter in [1, 2] {
+        restart(&mut lab, voter).await;
+    }
+
+    for (leader, follower) in [(0, 1), (1, 0)] {
+        let [to, other] = [leader, follower].map(|voter| format!("n{}", voter + 1));
+        lab.works(&["node", "transfer-leader", "--to", &to]);
+        lab.until("the leadership moves", async |lab| Some(lab.leader().await), leader).await;
+
+        // The leader purges its log in the background, so a short absence may not need a snapshot.
+        let (before, mut rounds) = (snapshots_installed(&logs), [30, 90, 270].into_iter());
+        while snapshots_installed(&logs) == before {
+            lab.kill_voter(follower);
+            for _ in 0..rounds.next().expect("the follower needs a snapshot") {
+                put(&lab, leader, "key", 128 << 10).await;
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            restart(&mut lab, follower).await;
+        }
+
+        for (change, all_vote) in [("demote", false), ("promote", true)] {
+            lab.until(change, async |lab| lab.run(&["node", change, &other]).0, 0).await;
+            lab.until("the voters change", async |lab| Some(voters_up(lab).await? == 3), all_vote).await;
+            put(&lab, follower, "key", 1).await;
+        }
+        assert_eq!(lab.leader().await, leader);
+    }
 }
 
 /// A server with a service, a timer, and a template that uses a label override.
