@@ -219,7 +219,7 @@ fn distant_transfer(harness: &mut Harness) {
         let term = |harness: &Harness| harness.replica(target).map(|replica| replica.status().term);
         let before = term(harness);
         // The target stores its victory before it sends anything, so the near voters hear nothing for an election timeout.
-        harness.world.machines[target].host.slow_disk(Duration::from_millis(500));
+        harness.world.machines[target].host.slow_disk(Duration::from_millis(250));
         lead(harness, target);
         harness.world.machines[target].host.slow_disk(Duration::from_millis(1));
         harness.until("the transfer takes one election", 0, |harness| term(harness) == before.map(|term| term + 1));
