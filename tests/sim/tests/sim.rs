@@ -152,7 +152,7 @@ fn these_seeds_hold_and_a_few_new_ones() {
     work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");
     work.extend((2..=4).map(|seed| (seed, "liveness")));
     // Together with the seeds above, these inject every kind of fault.
-    work.extend((2..=8).map(|seed| (seed, "chaos")));
+    work.extend((2..=8).map(|seed| (seed, "chaos")).chain([(2, "broken-clocks")]));
     if is_slow_run() {
         println!("new seeds from {new}");
         work.extend(scenario::ALL.iter().map(|scenario| (new, scenario.name)));
