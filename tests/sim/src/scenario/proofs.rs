@@ -175,7 +175,11 @@ fn dead_storage(harness: &mut Harness, spec: &[&str]) {
     harness.until("the session lasts until the hand-over has ended", 0, |harness| session_of(harness, "m3") == session);
     harness.checker.set_ignores_stop_signals(MEMBER, false);
 
-    until_runs_on(harness, 0, BOUND);
+    // A machine that is back before its watchdog's proof is due gets the server again.
+    harness.until("the server runs again", BOUND, |harness| {
+        let has_booted = harness.world.machines[MEMBER].host.boots() > boot;
+        runs_on(harness, 0).is_some_and(|machine| machine == 0 || has_booted)
+    });
     harness.until("the machine boots, and takes servers again", BOUND, |harness| {
         let is_open = |state: &leaseward_state::State| state.machines().all(|(_, it)| it.cordoned.is_none());
         harness.world.machines[MEMBER].host.boots() > boot && harness.leader_state().is_some_and(|it| is_open(&it))
