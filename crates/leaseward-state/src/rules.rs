@@ -94,8 +94,6 @@ pub enum SafetyRule {
     StalledSilence,
     /// A voter whose disk has stalled grants no pre-vote.
     StalledPreVote,
-    /// A commit index that no entry carries is sent on its own.
-    CommitNotice,
     /// Another host gets a machine's name only once the machine's servers are fenced.
     OtherHost,
     /// A session's TTL is shortened only after the old one has passed.

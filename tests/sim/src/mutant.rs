@@ -135,7 +135,6 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("leader-sync", Mutant::Capability(SafetyRule::LeaderSync)),
     ("stalled-pre-vote", Mutant::Capability(SafetyRule::StalledPreVote)),
     ("stalled-silence", Mutant::Capability(SafetyRule::StalledSilence)),
-    ("commit-notice", Mutant::Capability(SafetyRule::CommitNotice)),
     ("stuck-silence", Mutant::Capability(SafetyRule::StuckSilence)),
     ("stuck-campaign", Mutant::Capability(SafetyRule::StuckCampaign)),
     ("slow-leader", Mutant::Capability(SafetyRule::SlowLeader)),

@@ -1,6 +1,5 @@
 //! openraft's network layer on the peer connections.
 
-pub(crate) mod commit_notice;
 mod pipeline;
 mod snapshot;
 #[cfg(test)]
@@ -25,7 +24,6 @@ use openraft::raft::{
 };
 use tokio::sync::watch;
 
-use self::commit_notice::Readers;
 use self::pipeline::Pipeline;
 use self::snapshot::SnapshotSender;
 use crate::consensus::disk_speed::DiskSpeed;
@@ -55,7 +53,6 @@ pub(crate) struct Network {
     pub(crate) outgoing: Outgoing,
     pub(crate) metrics: CoreMetrics,
     pub(crate) sync: LogSync,
-    pub(crate) readers: Readers,
     pub(crate) general: Executor,
     pub(crate) workers: Workers,
     pub(crate) disk_speed: DiskSpeed,

@@ -18,7 +18,6 @@ use crate::consensus::confirm::is_quorum;
 use crate::consensus::disk_speed::DiskSpeed;
 use crate::consensus::election::Elections;
 use crate::consensus::log_store::LogStore;
-use crate::consensus::network::commit_notice::Readers;
 use crate::consensus::proposer::{Append, append_to};
 use crate::consensus::state_machine::Published;
 use crate::database::{DatabaseLog, Health, Write};
@@ -35,7 +34,6 @@ pub(crate) struct RaftLog {
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
     pub(crate) elections: Elections,
-    pub(crate) readers: Readers,
     pub(crate) disk_speed: DiskSpeed,
 }
 

@@ -1,4 +1,4 @@
-//! Scenarios for a leader that replicates an entry while it syncs it, and that defers the commit index.
+//! Scenarios for a leader that replicates an entry while it syncs it.
 
 use leaseward_state::Command;
 use leaseward_state::rules::SafetyRule;
@@ -49,12 +49,7 @@ pub(super) const DISTANT_SUCCESSORS: Scenario = Scenario {
     detects: &[Mutant::Capability(SafetyRule::StalledPreVote)],
 };
 
-pub(super) const BURSTS: Scenario = Scenario {
-    name: "bursts",
-    setup: voters_only,
-    script: bursts,
-    detects: &[Mutant::Capability(SafetyRule::CommitNotice)],
-};
+pub(super) const BURSTS: Scenario = Scenario { name: "bursts", setup: voters_only, script: bursts, detects: &[] };
 
 const WRITE: &str = "write";
 

@@ -12,14 +12,13 @@
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, FuturesOrdered};
 use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
-use super::commit_notice::Burst;
 use super::{Peer, Rpc, unreachable};
 use crate::codec;
 use crate::limits::{APPENDED_WITHIN, APPENDS_IN_FLIGHT_MAX, SHARED_ENTRY_BYTES_MAX};
@@ -57,7 +56,6 @@ pub(super) struct Pipeline<'a> {
     next: Option<Append>,
     in_flight: FuturesOrdered<BoxFuture<'a, Finished>>,
     bytes_in_flight: usize,
-    burst: Burst,
     /// The first entry that is not acknowledged, once the stream has carried entries.
     unacknowledged: Option<u64>,
     purged: watch::Receiver<Option<u64>>,
@@ -69,9 +67,9 @@ impl<'a> Pipeline<'a> {
         input: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
         heartbeat: Duration,
     ) -> Self {
-        let (next, in_flight, bytes_in_flight, burst, unacknowledged) = Default::default();
+        let (next, in_flight, bytes_in_flight, unacknowledged) = Default::default();
         let purged = peer.network.outgoing.purged.subscribe();
-        Self { peer, heartbeat, input, is_open: true, next, in_flight, bytes_in_flight, burst, unacknowledged, purged }
+        Self { peer, heartbeat, input, is_open: true, next, in_flight, bytes_in_flight, unacknowledged, purged }
     }
 
     /// Sends requests until the oldest one has its response. After `None`, openraft opens another stream, which continues
@@ -84,25 +82,22 @@ impl<'a> Pipeline<'a> {
             }
 
             // A large request takes another connection, on which it could overtake those in flight.
-            let (lingers_until, is_idle) = (self.burst.lingers_until(), self.in_flight.is_empty());
-            let may_send = |next: &mut Append| is_idle || next.bytes <= SHARED_ENTRY_BYTES_MAX;
-            if let Some(next) = self.next.take_if(|next| lingers_until.is_none() && may_send(next)) {
+            let may_send = |next: &mut Append| self.in_flight.is_empty() || next.bytes <= SHARED_ENTRY_BYTES_MAX;
+            if let Some(next) = self.next.take_if(may_send) {
                 self.send(next);
             }
             let is_waiting = !self.in_flight.is_empty();
 
             let has_room =
                 self.in_flight.len() < APPENDS_IN_FLIGHT_MAX && self.bytes_in_flight <= SHARED_ENTRY_BYTES_MAX;
-            let takes_input = self.is_open && has_room && (self.next.is_none() || lingers_until.is_some());
+            let takes_input = self.is_open && has_room && self.next.is_none();
             tokio::select! {
                 biased;
                 Some(finished) = self.in_flight.next() => return self.finish(finished),
                 request = self.input.next(), if takes_input => match request {
-                    // It replaces a lingering commit notice.
                     Some(request) => self.next = Some(self.prepare(request)),
                     None => self.is_open = false,
                 },
-                Some(()) = OptionFuture::from(lingers_until.map(sleep_until)) => self.burst.end(),
                 Ok(()) = self.purged.changed(), if is_waiting => {}
                 else => return None,
             }
@@ -113,11 +108,6 @@ impl<'a> Pipeline<'a> {
         let (vote, previous) = (Vote::from(request.vote), request.prev_log_id.map(Into::into));
         let committed = request.leader_commit.map(Into::into);
         let mut entries: Vec<Entry> = request.entries.into_iter().map(Into::into).collect();
-        if entries.is_empty() {
-            self.burst.record_notice(|| self.peer.network.readers.contains(self.peer.node));
-        } else {
-            self.burst.record_entries();
-        }
 
         // openraft offers the rest again in its next stream.
         if let Some(withheld) = entries.iter().position(|entry| self.peer.must_withhold(entry, vote, committed)) {

@@ -51,7 +51,6 @@ async fn connect() -> (Peer, mpsc::UnboundedReceiver<Received>) {
         outgoing: Outgoing::default(),
         metrics: CoreMetrics::default(),
         sync: LogSync::default(),
-        readers: Readers::default(),
         general: Executor::default(),
         workers: Workers::default(),
         disk_speed: DiskSpeed::default(),

@@ -43,12 +43,6 @@ impl PeerServer {
     /// The future of `dispatch` is as large as its largest handler. Proposals, and the requests that agents keep
     /// pending, therefore have futures of their own.
     pub(crate) fn handle(self: Arc<Self>, from: &Hello, request: RpcRequest) -> BoxedFuture<'_, RpcResponse> {
-        if let (Some(node), RpcRequest::Propose(_) | RpcRequest::ReadPoint) = (from.node, &request)
-            && let Some(log) = self.view.core().and_then(|core| core.log.raft())
-        {
-            log.readers.record(node);
-        }
-
         match request {
             RpcRequest::Propose(request) => boxed(async move {
                 self.core_for(from)?;

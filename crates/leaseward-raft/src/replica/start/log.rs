@@ -21,7 +21,6 @@ use crate::consensus::election::{
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::leader_probe::LeaderProbe;
 use crate::consensus::leader_ready;
-use crate::consensus::network::commit_notice::Readers;
 use crate::consensus::network::{CoreMetrics, Network};
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::consensus::workers::Workers;
@@ -92,7 +91,7 @@ impl LogStarter<'_> {
         }
         let config = config(self.node.settings().timing.heartbeat, !needs_pre_vote)?;
 
-        let (metrics, readers) = (CoreMetrics::default(), Readers::default());
+        let metrics = CoreMetrics::default();
         let Executors { consensus, general } = self.node.executors();
         let (workers, disk_speed) = (Workers::new(general.clone()), DiskSpeed::default());
         let network = Network {
@@ -101,7 +100,6 @@ impl LogStarter<'_> {
             outgoing: self.outgoing.clone(),
             metrics: Arc::clone(&metrics),
             sync: log.sync().clone(),
-            readers: readers.clone(),
             general: general.clone(),
             workers: workers.clone(),
             disk_speed: disk_speed.clone(),
@@ -151,7 +149,7 @@ impl LogStarter<'_> {
             Confirmer::start(rounds)
         });
         self.node.spawn(housekeeping::watchdog(raft.clone(), self.node.settings().fatal.clone()));
-        Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections, readers, disk_speed })), confirmer))
+        Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections, disk_speed })), confirmer))
     }
 }
 
