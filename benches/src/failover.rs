@@ -28,6 +28,7 @@ pub(crate) use carrier::carrier_loss;
 pub(crate) use clients::moved_gap;
 pub(crate) use crash::crash_in_place;
 pub(crate) use keepalived::keepalived;
+pub(crate) use keepalived::shortest::{idle_failovers, shortest_ttl};
 pub(crate) use power::{power_loss, power_loss_leader};
 
 /// The port on which servers greet clients.

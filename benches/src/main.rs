@@ -60,10 +60,11 @@ const FAILOVER: &[(&str, Bench)] = &[
 const PROGRAMS: &[(&str, Bench)] = &[
     ("sync", |runtime| failover::on_hosts(runtime, sync::sync())),
     ("switchover", |runtime| failover::on_hosts(runtime, switchover::switchover())),
+    ("shortest-ttl", |runtime| failover::on_hosts(runtime, failover::shortest_ttl())),
 ];
 
-/// Thousands of members, ten thousand sessions, on loopback: a minute each. Also the soak, whose duration is
-/// configurable.
+/// Thousands of members, ten thousand sessions, on loopback: a minute each. Also the soak and the idle watch, whose
+/// durations are configurable.
 const LONG: &[(&str, Bench)] = &[
     ("members", |runtime| runtime.block_on(members::members())),
     ("load", |runtime| runtime.block_on(load::load())),
@@ -74,6 +75,7 @@ const LONG: &[(&str, Bench)] = &[
     ("tls", |runtime| runtime.block_on(tls::cost())),
     ("postgres", |runtime| runtime.block_on(postgres::leasing())),
     ("soak", |runtime| runtime.block_on(soak::soak())),
+    ("idle-failovers", |runtime| failover::on_hosts(runtime, failover::idle_failovers())),
 ];
 
 fn main() -> ExitCode {

@@ -2,8 +2,9 @@
 //! two hosts hold the address when the process that manages it gets SIGSTOP.
 //!
 //! Both use the same client, equivalent networks and similar timeouts: three keepalived advertisements take about one
-//! Leaseward TTL.
+//! Leaseward TTL. `shortest` compares the shortest timeouts instead.
 
+pub(super) mod shortest;
 pub(super) mod vrrp;
 
 use std::time::Duration;
@@ -47,8 +48,10 @@ pub(crate) async fn keepalived() -> Value {
         both += ours.double_owned_ms();
         pairs.push(json!({ "keepalived": theirs, "ours": ours.line(config) }));
     }
+    let shortest = shortest::shortest_ttl().await;
+    overlaps += shortest["overlaps"].as_u64().unwrap_or(0) as usize;
     json!({
-        "trials": config.trials, "window_ms": WINDOW.as_millis() as u64, "pairs": pairs,
+        "trials": config.trials, "window_ms": WINDOW.as_millis() as u64, "pairs": pairs, "shortest_ttl": shortest,
         "goal": { "ours_double_owned_ms": 0.0 }, "met": { "ours_double_owned": both == 0.0 }, "overlaps": overlaps,
     })
 }
@@ -69,7 +72,7 @@ impl Samples {
         let mut testbed = start_testbed(config).await.expect("we are root");
         let mut ours = Self::default();
         for trial in 0..config.trials {
-            ours.gap.push(lose_power(&mut testbed).await);
+            ours.gap.push(lose_power(&mut testbed, false, Duration::ZERO).await);
             for stopped in [Stopped::Agent, Stopped::AgentAndShim] {
                 let (gap, both) = stop(&testbed, stopped).await;
                 let (gaps, double_owned) = match stopped {
@@ -105,10 +108,12 @@ impl Samples {
     }
 }
 
-/// Cuts the power of the server's host. Returns the length of the outage.
-async fn lose_power(testbed: &mut Testbed) -> f64 {
+/// Cuts the power of the server's host, `settle` after that host or another has become the leader. Returns the length of
+/// the outage.
+async fn lose_power(testbed: &mut Testbed, leads: bool, settle: Duration) -> f64 {
     let host = testbed.colocate().await;
-    testbed.hosts.lead((host + 1) % HOSTS.len()).await;
+    testbed.hosts.lead(if leads { host } else { (host + 1) % HOSTS.len() }).await;
+    tokio::time::sleep(settle).await;
     let gap = {
         let prober = start_prober(testbed).await;
         let old = prober.newest().expect("a response");

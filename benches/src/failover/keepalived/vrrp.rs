@@ -22,6 +22,8 @@ use crate::figures::millis;
 /// The path of keepalived on Debian.
 const PROGRAM: &str = "/usr/sbin/keepalived";
 
+const NOT_INSTALLED: &str = "keepalived is not installed: apt-get install keepalived";
+
 /// The hosts. A server's token is its host's position, from 1.
 const PAIR: [&str; 2] = ["k1", "k2"];
 const CLIENT: &str = "client";
@@ -39,7 +41,7 @@ struct Vrrp {
 /// Measures power loss and a stopped master, with an advertisement every `advert_int` seconds.
 pub(super) async fn measure(advert_int: &str, trials: usize, window: Duration) -> Value {
     if !Path::new(PROGRAM).exists() {
-        return skipped("keepalived is not installed: apt-get install keepalived");
+        return skipped(NOT_INSTALLED);
     }
     let mut vrrp = Vrrp::start(advert_int).await;
     let (mut gap, mut both, mut takeover) = (Vec::new(), Vec::new(), Vec::new());
@@ -57,17 +59,35 @@ pub(super) async fn measure(advert_int: &str, trials: usize, window: Duration) -
     })
 }
 
+/// Measures power loss alone.
+pub(super) async fn power_loss(advert_int: &str, trials: usize) -> Value {
+    if !Path::new(PROGRAM).exists() {
+        return skipped(NOT_INSTALLED);
+    }
+    let (mut vrrp, mut gaps) = (Vrrp::start(advert_int).await, Vec::new());
+    for trial in 0..trials {
+        spread(advert_int, trial, trials).await;
+        gaps.push(vrrp.lose_power().await);
+        progress(&format!("keepalived, advert_int {advert_int}"), trial, trials, &format!("{:.0} ms", gaps[trial]));
+    }
+    json!({ "advert_int": advert_int, "power_loss_gap": millis(&gaps) })
+}
+
+/// Spreads the trials' losses over the time between two advertisements.
+async fn spread(advert_int: &str, trial: usize, trials: usize) {
+    let share = trial as f64 / trials as f64;
+    tokio::time::sleep(Duration::from_secs_f64(advert_int.parse::<f64>().expect("seconds") * share)).await;
+}
+
 /// Measures the time from the owner's carrier loss to the other host's first reply.
 pub(in crate::failover) async fn carrier_loss(advert_int: &str, trials: usize) -> Value {
     if !Path::new(PROGRAM).exists() {
-        return skipped("keepalived is not installed: apt-get install keepalived");
+        return skipped(NOT_INSTALLED);
     }
     let (vrrp, mut gaps) = (Vrrp::start(advert_int).await, Vec::new());
     for trial in 0..trials {
         let (host, prober) = vrrp.steady().await;
-        // Spread the losses over the time between two advertisements.
-        let share = trial as f64 / trials as f64;
-        tokio::time::sleep(Duration::from_secs_f64(advert_int.parse::<f64>().expect("seconds") * share)).await;
+        spread(advert_int, trial, trials).await;
         let (old, cut) = (1 + host as u64, boot_ns());
         vrrp.network.set_cable(PAIR[host], false);
         eventually("the other host answers", async || prober.other_than(old).is_some()).await;
