@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use leaseward_tests::relay::{Link, Source};
+use leaseward_tests::site::Site;
 use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{Lab, Plan, binary, eventually, free_port};
 use reqwest::Method;
@@ -61,6 +62,33 @@ async fn one_command_replaces_a_dead_voter_with_a_joined_node() {
         "it is no part of the cluster any more"
     );
     assert_eq!(token(&lab, "before").await, Some(granted), "acknowledged, and lost");
+}
+
+#[tokio::test]
+async fn only_vote_of_a_pair_leaves_a_host_that_is_drained_or_shut_down() {
+    let mut site = Site::new();
+    site.init("").await;
+    site.join("n2", "voter").await;
+    let on = |name: &str, command: &str| format!("leaseward --addr unix:{name}/agent.sock {command}");
+
+    // A loaded machine may need a second attempt to catch up.
+    site.until(&on("n2", "machine drain n1")).await;
+    site.kill("n1");
+    site.works(&on("n2", "kv put drained n1"));
+    site.works(&on("n2", "machine resume n1"));
+    site.fails(&on("n2", "machine drain n2"), "node n2 keeps the cluster's only vote: node n1 is unreachable");
+
+    site.start("n1");
+    site.until(&on("n1", "kv get drained")).await;
+    site.until(&on("n1", "node transfer-leader --to n1")).await;
+    site.stop("n1");
+    site.works(&on("n2", "kv put stopped n1"));
+    site.until(&on("n2", "events --for cluster | grep 'n1 handed the only vote to n2'")).await;
+
+    // The last host to stop keeps the vote.
+    site.stop("n2");
+    site.start("n2");
+    site.until(&on("n2", "kv get stopped")).await;
 }
 
 /// Acquires a lease permanently, and returns its token: a write that was acknowledged to a client.

@@ -515,7 +515,7 @@ pub(crate) enum NodeCommand {
         #[arg(long, value_name = "N")]
         generation: Option<u16>,
     },
-    /// Transfer leadership to another voter.
+    /// Transfer leadership to another voter. The only voter hands its vote to a standby.
     #[command(after_help = "Examples:\n  leaseward node transfer-leader\n  leaseward node transfer-leader --to n2")]
     TransferLeader {
         /// ID or name of the new leader. Default: the most up-to-date voter.

@@ -138,3 +138,6 @@ pub const IDLE_MACHINE_POLL: u32 = 31;
 
 /// A follower that refuses an append tells the leader which entries it has.
 pub const CONFLICT_HINTS: u32 = 31;
+
+/// The only voter hands its vote to a standby. This depends on the levels of the two nodes, not on the cluster's.
+pub const VOTE_HANDOVER: u32 = 31;

@@ -146,6 +146,10 @@ pub enum SafetyRule {
     SpreadVotes,
     /// A witness hands over the leadership.
     WitnessHandover,
+    /// The only voter hands its vote to a standby before it stops.
+    VoteHandover,
+    /// The only vote is offered to no standby that is down, behind, stopping or drained.
+    HandoverCheck,
     /// A node that has granted a vote does not campaign until the candidate has had time to win.
     VoteDefers,
     /// A follower that refuses an append says which entries it has, so that a new leader need not search.

@@ -33,6 +33,7 @@ use crate::checker::Checker;
 use crate::clocks::{MS, SECOND, WorldTime};
 use crate::host::{AT_NETWORK, Lost};
 use crate::mutant::Mutant;
+use crate::workload::pair::{Departure, Departures};
 use crate::workload::{Workload, placement};
 use crate::world::{World, address};
 use crate::{agent, client, panics, voter};
@@ -82,6 +83,7 @@ pub struct Harness {
     levels: voter::Levels,
     pub(crate) mutant: Option<Mutant>,
     requests: Arc<Mutex<VecDeque<OperatorRequest>>>,
+    departures: Departures,
     /// When each crashed host restarts.
     reboots: BTreeMap<usize, WorldTime>,
     /// Voters whose disk went back in time.
@@ -117,11 +119,12 @@ impl Harness {
         if mutant == Some(Mutant::Clocks) {
             checker.make_strict();
         }
-        let (replicas, requests) = Default::default();
+        let (replicas, requests, departures) = Default::default();
         let level = if setup.old_release { PREVIOUS_LEVEL } else { FEATURE_LEVEL };
         let levels = Arc::new(Mutex::new((0..setup.voters).map(|id| (id, level)).collect()));
         let (reboots, rolled_back) = Default::default();
-        let mut harness = Self { world, checker, setup, replicas, levels, mutant, requests, reboots, rolled_back, dir };
+        let mut harness =
+            Self { world, checker, setup, replicas, levels, mutant, requests, departures, reboots, rolled_back, dir };
         harness.begin();
         harness
     }
@@ -132,7 +135,7 @@ impl Harness {
             self.install_voter(id, first, false);
             self.boot(id);
         }
-        let count = self.setup.voters;
+        let count = if matches!(self.setup.backend, voter::Backend::RaftPair) { 1 } else { self.setup.voters };
         let all_vote = |harness: &mut Self| {
             let replica = harness.replica(0);
             replica
@@ -334,6 +337,15 @@ impl Harness {
         self.requests.lock().expect("no holder of this lock panics").push_back(request);
     }
 
+    /// Returns how far a host of a pair has come with its departure.
+    pub(crate) fn departure(&self, id: usize) -> Option<Departure> {
+        self.departures.lock().expect("no holder of this lock panics").get(&id).copied()
+    }
+
+    pub(crate) fn set_departure(&self, id: usize, departure: Departure) {
+        self.departures.lock().expect("no holder of this lock panics").insert(id, departure);
+    }
+
     /// Returns whether no invariant has been violated yet.
     #[must_use]
     pub fn is_passing(&self) -> bool {
@@ -473,6 +485,7 @@ impl Harness {
     /// Ends a host's process at once, or takes its power.
     pub fn crash(&mut self, id: usize, loses_power: bool) {
         self.replicas.lock().expect("no holder of this lock panics").remove(&id);
+        self.departures.lock().expect("no holder of this lock panics").remove(&id);
         self.checker.process_exited(id);
         self.checker.site(|site| {
             site.known_since.remove(&id);

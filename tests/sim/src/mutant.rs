@@ -159,6 +159,8 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("distant-node", Mutant::Capability(SafetyRule::DistantNode)),
     ("vote-defers", Mutant::Capability(SafetyRule::VoteDefers)),
     ("quick-search", Mutant::Capability(SafetyRule::QuickSearch)),
+    ("vote-handover", Mutant::Capability(SafetyRule::VoteHandover)),
+    ("handover-check", Mutant::Capability(SafetyRule::HandoverCheck)),
     ("spread-votes", Mutant::Capability(SafetyRule::SpreadVotes)),
     ("witness-handover", Mutant::Capability(SafetyRule::WitnessHandover)),
     ("voter-links", Mutant::Capability(SafetyRule::VoterLinks)),

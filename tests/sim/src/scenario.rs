@@ -14,6 +14,7 @@ mod inputs;
 mod keys;
 mod liveness;
 mod notifications;
+mod pair;
 mod proofs;
 mod recovery;
 mod replicas;

@@ -45,6 +45,8 @@ pub enum Backend {
     RaftWithWitness,
     /// Raft with the default profile, and a log that is never purged.
     RaftWithLongLog,
+    /// Raft with the default profile, on two nodes that have the names of the first two machines.
+    RaftPair,
 }
 
 /// The host of that witness.
@@ -119,6 +121,9 @@ async fn run(
     }
     if matches!(backend, Backend::RaftWithLongLog) {
         settings.snapshot_after_bytes = u64::MAX;
+    }
+    if matches!(backend, Backend::RaftPair) {
+        settings.name = format!("m{}", host.id());
     }
     let mut options = StartOptions::default();
     if let Backend::Database(model) = backend {

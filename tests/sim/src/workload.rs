@@ -5,6 +5,7 @@ pub(crate) mod backups;
 pub(crate) mod keys;
 pub(crate) mod liveness;
 pub(crate) mod notifications;
+pub(crate) mod pair;
 pub(crate) mod placement;
 pub(crate) mod services;
 pub(crate) mod store;

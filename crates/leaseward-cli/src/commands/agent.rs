@@ -145,6 +145,11 @@ async fn run(
         info!("shutting down; servers keep running until their lease deadlines");
     }
 
+    // While the machine still renews its session, so that the handover takes no time from the servers' leases.
+    if let Some(voter) = &voter {
+        voter.prepare_stop().await;
+    }
+
     // The machine's part stops first, because its last renewal may need this voter.
     service.stop().await;
     stop.cancel();

@@ -308,6 +308,7 @@ impl Shared {
         };
         let leave = async {
             client.closed().run_until_cancelled(self.unused(&voter)).await;
+            replica.prepare_stop().await;
             timeout(STEP_DOWN_TIMEOUT, replica.step_down()).await.ok();
         };
         let outcome = tokio::select! {

@@ -93,7 +93,7 @@ pub(super) fn page(code: &str) -> Page {
         Some(Code::DiskFull) => (507, "disk is full", true, "free space on the node's disk"),
         Some(Code::WouldLoseQuorum) => (409, "quorum would be lost", false, "bring voters back or add one first"),
         Some(Code::TransferFailed) => {
-            (409, "leadership transfer failed", true, "choose a healthy voter: leaseward node ls")
+            (409, "leadership transfer failed", true, "check the other nodes: leaseward node ls")
         }
         Some(Code::FeatureLevelTooLow) => {
             (409, "feature level too low", false, "update every node first, then finish the upgrade")

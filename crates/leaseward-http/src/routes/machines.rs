@@ -176,6 +176,7 @@ async fn build_cordon(api: &Api, body: model::Cordon, drains: bool, quarantine: 
 /// Drains a machine: cordons it and moves its servers away, one at a time.
 ///
 /// At its deadline, an unfinished drain fails and becomes a plain cordon. The remaining servers keep running.
+/// If the machine's node has the only vote, that moves to a standby first. The drain is refused if it cannot.
 #[utoipa::path(
     post, path = "/v1/machines/{name}/drain", params(("name" = String, Path)), request_body = DrainMachine,
     responses((status = 202, body = Operation))
@@ -195,6 +196,12 @@ async fn drain(
     let state = api.read_linearizable().await?;
     let conditions = if_match(&write, &machine);
     let cordon = build_cordon(&api, model::Cordon { reason, lasting, quarantine }, true, false).await?;
+    // First, so that no drain succeeds for a machine without which the cluster would stop.
+    if !write.dry_run {
+        let refused =
+            |(code, why): (String, String)| problem::with_code(&code, format!("cannot drain {machine}: {why}"));
+        api.replica.release_vote(machine.as_str()).await.map_err(refused)?;
+    }
     let command = if deadline.is_none() && write.dry_run {
         Command::Cordon { machine, cordon: Some(cordon) }
     } else {

@@ -7,6 +7,7 @@
 //!   because the next leader would otherwise wait for a slow disk too.
 //! - A witness is far from every agent, and may be small. It keeps leading while the other voters cannot reach each
 //!   other, because it then serves both sides.
+//! - A drained machine may be switched off. If its node has the only vote, it hands that to a standby.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,7 +42,9 @@ impl LeaderTransfer {
         let Some(leading_since) = self.leading_since.filter(|_| is_due) else { return };
 
         let (health, members) = (Arc::clone(health), Arc::clone(members));
-        let transfer = if health.is_disk_full() {
+        let transfer = if members.has_drained_vote() {
+            spawn(async move { drop(members.hand_over(None).await) })
+        } else if health.is_disk_full() {
             spawn(async move {
                 if let Ok(to) = members.offer_leadership(|_| health.is_disk_full()).await {
                     info!(to, "transferred leadership because this node's disk is nearly full");

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use leaseward_state::Failure;
 use leaseward_state::propose::NotCommitted;
-use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{ChangeMembers, EntryPayload};
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::Raft;
@@ -102,6 +102,13 @@ impl Log {
             }),
             Self::Database(log) => log.write(Write::Members(change)).await.map(drop),
         }
+    }
+
+    /// Commits exactly this membership, even a joint one. It must share a set of voters with the current one.
+    pub(crate) async fn append_membership(&self, membership: Membership) -> Result<(), String> {
+        let log = self.raft().ok_or("the node does not use Raft")?;
+        let appended = log.raft.append_membership(membership.into(), EntryPayload::Blank, []).await;
+        appended.map(drop).map_err(|error| error.to_string())
     }
 
     /// Starts to take over, at the request of the leader of `term`.

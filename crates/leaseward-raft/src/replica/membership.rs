@@ -1,5 +1,5 @@
 //! Which nodes belong to the cluster and which of them vote: joining, admission after a restart, removal,
-//! automatic replacement and feature-level upgrades.
+//! automatic replacement, the handover of a sole vote and feature-level upgrades.
 
 pub(crate) mod addresses;
 pub(crate) mod admission;
@@ -7,6 +7,7 @@ pub(crate) mod autopilot;
 pub(crate) mod changes;
 pub(crate) mod formation;
 pub(crate) mod founding;
+pub(crate) mod handover;
 pub(crate) mod join;
 pub(crate) mod older_peers;
 pub(crate) mod raise;

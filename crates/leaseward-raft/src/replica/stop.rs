@@ -1,4 +1,4 @@
-//! Stops a node, on request or after a fatal error.
+//! Prepares the cluster for the absence of a node, and stops the node, on request or after a fatal error.
 //!
 //! Invariant: a stopped node has no connection to a peer and opens none. The peers would otherwise take its next start
 //! for a copy.
@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use leaseward_os::spawn;
 use tokio::sync::watch;
 
+use crate::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use crate::replica::Replica;
 use crate::replica::local::LocalNode;
 use crate::replica::view::NodeView;
@@ -53,6 +54,30 @@ impl Replica {
     /// Transfers leadership to a voter that responds, if this node leads. Returns whether it did. Cancel safe.
     pub fn step_down(&self) -> BoxedFuture<'_, bool> {
         Box::pin(self.parts.members.step_down())
+    }
+
+    /// Hands the cluster's only vote to a standby if this node has it, and takes no vote from now on. Call it before
+    /// [`Replica::stop`], while the node's clients still work. It logs a failure, and takes at most 10 s. Cancel safe.
+    pub fn prepare_stop(&self) -> BoxedFuture<'_, ()> {
+        Box::pin(self.parts.members.prepare_stop())
+    }
+
+    /// Moves the cluster's only vote to a standby, if the node of this name has it. Does nothing in a cluster without
+    /// a standby. Cancel safe.
+    ///
+    /// # Errors
+    /// The code and the reason, if the vote is not known to have moved.
+    pub fn release_vote<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, Result<(), (String, String)>> {
+        Box::pin(async move {
+            let mut outcome = Ok(());
+            for id in self.parts.members.successors_of(name).await.unwrap_or_default() {
+                match self.ask_self(RpcRequest::Members(MemberChange::Transfer(Some(id)))).await {
+                    RpcResponse::Failed { code, why } => outcome = Err((code, why)),
+                    _ => return Ok(()),
+                }
+            }
+            outcome
+        })
     }
 
     /// Stops the node. Acknowledged writes are already durable. When this returns, the port is free and the data

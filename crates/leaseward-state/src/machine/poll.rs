@@ -132,6 +132,9 @@ pub struct NodeHealth {
     /// Whether its disk has stalled, so that it can neither vote nor acknowledge an entry.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_disk_stalled: bool,
+    /// Whether it is about to stop, so that it must not be given the only vote.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopping: bool,
     /// What its last local checks found. `None` before the first.
     pub problems: Option<Vec<Problem>>,
     /// The limits of its etcd port that are nearly reached, each with its use.

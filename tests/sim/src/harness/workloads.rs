@@ -12,8 +12,8 @@ use leaseward_state::server::ServerSpec;
 use super::Harness;
 use super::operator::{OperatorRequest, operator, with_token};
 use crate::clocks::{MS, SECOND};
-use crate::voter::Tasks;
-use crate::workload::{AFTER, WITH, Workload, keys, name, notifications, placement, services, tokens, work};
+use crate::voter::{Backend, Tasks};
+use crate::workload::{AFTER, WITH, Workload, keys, name, notifications, pair, placement, services, tokens, work};
 
 impl Harness {
     pub(crate) fn has(&self, workload: Workload) -> bool {
@@ -54,7 +54,11 @@ impl Harness {
 
     pub(super) fn voter_tasks(&self) -> Tasks {
         let (workloads, checker, requests) = (self.setup.workloads, self.checker.clone(), Arc::clone(&self.requests));
+        let departures = matches!(self.setup.backend, Backend::RaftPair).then(|| Arc::clone(&self.departures));
         Arc::new(move |host, replica| {
+            if let Some(departures) = &departures {
+                tokio::spawn(pair::serve(host.id(), replica.clone(), Arc::clone(departures)));
+            }
             if let Some(leadership) = replica.leadership().filter(|_| workloads.contains(&Workload::Timers)) {
                 let replica = replica.clone();
                 tokio::spawn(async move { run_timers(&replica, leadership).await });

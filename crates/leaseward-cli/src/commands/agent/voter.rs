@@ -120,6 +120,14 @@ impl LocalVoter {
         }
     }
 
+    /// As [`Replica::prepare_stop`], if the voter is running.
+    pub(super) async fn prepare_stop(&self) {
+        let phase = self.phase.borrow().clone();
+        if let Phase::Running(replica) = phase {
+            replica.prepare_stop().await;
+        }
+    }
+
     /// Stops the voter, and waits for it if it is running. Cancel safe.
     pub(super) async fn stop(&self) {
         self.shared.stop.cancel();

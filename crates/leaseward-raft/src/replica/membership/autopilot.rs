@@ -25,8 +25,9 @@ use crate::limits::{CONNECT_WAIT, GONE_SHARE, MISSED_AFTER, NODE_STATUS_INTERVAL
 use crate::net::connection::CallError;
 use crate::net::wire::{MemberChange, NodeStatus, Purpose, RpcRequest, RpcResponse};
 use crate::replica::local::PROBE_TIMEOUT;
-use crate::replica::membership::Members;
+use crate::replica::membership::readiness::has_content;
 use crate::replica::membership::sites::Site;
+use crate::replica::membership::{Members, handover};
 use crate::replica::view::Core;
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo};
@@ -105,12 +106,28 @@ pub(crate) async fn run(weak: Weak<Members>) {
         }
         let Some(term) = term else { continue };
         let membership = members.view.membership();
+        // Before the probes, because the cluster needs both nodes until then.
+        if let Some(choice) = end_handover(&membership, members.node.id()) {
+            members.apply_choice(core, (&membership, &peers), choice, term).await;
+            continue;
+        }
         members.probe_peers(&membership, &mut peers, &mut recent).await;
         let state = members.view.state();
         if let Some(choice) = members.choose_voters(core, &membership, &peers, &state).await {
             members.apply_choice(core, (&membership, &peers), choice, term).await;
         }
     }
+}
+
+/// Gives the only vote to the leader, if it is being handed over.
+fn end_handover(membership: &Membership, leader: NodeId) -> Option<VoterChoice> {
+    let (from, to) = handover::in_progress(membership)?;
+    let [from_name, to_name] = [from, to].map(|id| handover::name_of(membership, id));
+    let why = match leader == to {
+        true => format!("{from_name} handed the only vote to {to_name}"),
+        false => format!("{from_name} keeps the only vote, because the handover to {to_name} was interrupted"),
+    };
+    Some(VoterChoice { voters: BTreeSet::from([leader]), settled: None, why })
 }
 
 impl Members {
@@ -220,11 +237,7 @@ impl Members {
                 Some(_) => Reachability::Unreachable,
             };
 
-            // Content that is newer than the node's report must be in the log.
-            let is_complete = |content: Revision| {
-                let mut changed = state.sets().filter(|(_, set)| set.modified > content);
-                changed.all(|(_, set)| set.content_beyond_log() <= content)
-            };
+            let is_complete = |content| has_content(state, content);
             let ready = peer.is_some_and(|peer| {
                 let is_stable = !peer.had_outage
                     || peer.reachable_since.is_some_and(|since| since.elapsed() >= silence / STEADY_SHARE);

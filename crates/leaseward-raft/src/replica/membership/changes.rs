@@ -24,7 +24,7 @@ use crate::stored::Membership;
 use crate::types::{Batch, NodeId, NodeInfo, VotingEligibility};
 
 /// The timeout of a change, which may still commit later.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A new leader learns the log positions of the reachable nodes within this time.
 const POSITIONS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,12 +32,17 @@ const POSITIONS_TIMEOUT: Duration = Duration::from_secs(3);
 /// A stopping leader gives the other voters this head start over a witness, which would hand over again.
 const WITNESS_DELAY: Duration = Duration::from_millis(50);
 
-fn failed(code: Code, reason: impl Into<String>) -> RpcResponse {
+pub(super) fn failed(code: Code, reason: impl Into<String>) -> RpcResponse {
     RpcResponse::Failed { code: code.into(), why: reason.into() }
 }
 
 pub(super) fn no_leader() -> RpcResponse {
     failed(Code::Unavailable, "the cluster has no reachable leader")
+}
+
+/// An entry without a command needs no time.
+pub(super) fn empty_batch() -> Batch {
+    Batch { at: UnixMillis(0), elapsed: ClusterMillis(0), requests: Vec::new() }
 }
 
 /// Corrects the failure of a step that follows another. `LW0501` would promise that nothing was changed.
@@ -100,9 +105,9 @@ impl Members {
                 return response;
             }
         }
-        // The entry has no command, so it needs no time.
-        let empty_batch = Batch { at: UnixMillis(0), elapsed: ClusterMillis(0), requests: Vec::new() };
-        let Ok(Ok((node, _))) = timeout(CHANGE_TIMEOUT, core.log.append(empty_batch)).await else { return no_leader() };
+        let Ok(Ok((node, _))) = timeout(CHANGE_TIMEOUT, core.log.append(empty_batch())).await else {
+            return no_leader();
+        };
         info!(node, name = info.name, standing = ?info.standing, "adding a node to the cluster");
         match self.change(ChangeMembers::AddNodes(BTreeMap::from([(node, info)]))).await {
             Ok(()) => RpcResponse::Joined { cluster: self.node.identity().cluster, node },
@@ -138,6 +143,11 @@ impl Members {
     /// Carries out a change that an operator asked for.
     pub(crate) async fn change_members(&self, change: MemberChange) -> RpcResponse {
         let Some(core) = self.view.core() else { return no_leader() };
+        if let MemberChange::Transfer(to) = change
+            && let Some(response) = self.hand_over(to).await
+        {
+            return response;
+        }
         let _one_at_a_time = self.changing.lock().await;
         let membership = self.view.membership();
         let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
@@ -320,7 +330,12 @@ impl Members {
     }
 
     /// Transfers leadership: waits until the target has the whole log, and asks it to campaign.
-    async fn transfer(&self, voters: &BTreeSet<NodeId>, membership: &Membership, to: Option<NodeId>) -> RpcResponse {
+    pub(super) async fn transfer(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        membership: &Membership,
+        to: Option<NodeId>,
+    ) -> RpcResponse {
         let Some(core) = self.view.core() else { return no_leader() };
         let positions = |id: &NodeId| self.view.positions(core).get(id).copied();
         let target = to.or_else(|| {

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 use leaseward_state::rules::SafetyRule;
+use leaseward_state::{Revision, State};
 
 use crate::replica::membership::Members;
 use crate::stored::Membership;
@@ -67,6 +68,12 @@ impl Members {
         self.has_settled.store(true, Ordering::Relaxed);
         Ok(())
     }
+}
+
+/// Returns whether a node whose content is complete up to this revision may vote. Newer content must be in the log.
+pub(super) fn has_content(state: &State, complete: Revision) -> bool {
+    let mut changed = state.sets().filter(|(_, set)| set.modified > complete);
+    changed.all(|(_, set)| set.content_beyond_log() <= complete)
 }
 
 /// Checks that the node `own_id` has taken its predecessor's place. Returns whether it is a standby that may get a

@@ -9,7 +9,7 @@ use leaseward_state::machine::{NodeHealth, NodeHealthPoll};
 use leaseward_state::poll::Respond;
 use leaseward_state::{MachineName, State};
 
-use crate::net::wire::{RpcRequest, RpcResponse};
+use crate::net::wire::{NodeStatus, RpcRequest, RpcResponse};
 use crate::replica::local::PROBE_TIMEOUT;
 use crate::replica::membership::Members;
 use crate::types::{NodeId, NodeInfo, VotingEligibility};
@@ -65,15 +65,20 @@ impl Members {
 
     /// Returns what a node knows of itself, if it responds.
     pub(super) async fn report_of(&self, id: NodeId) -> Option<NodeHealth> {
+        self.status_and_report(id).await.map(|(_, report)| report)
+    }
+
+    /// As [`Self::report_of`], with the node's status.
+    pub(super) async fn status_and_report(&self, id: NodeId) -> Option<(NodeStatus, NodeHealth)> {
         if id == self.node.id() {
-            return Some(self.health.local());
+            return Some((self.health.status(), self.health.local()));
         }
         let address = self.view.membership().nodes.remove(&id)?.peer_address;
         let call = async |request| self.node.call(id, &address, &request, PROBE_TIMEOUT).await.ok();
         let RpcResponse::Status(status) = call(RpcRequest::Status).await? else { return None };
         status.quarantined.is_none().then_some(())?;
         let RpcResponse::Polled(bytes) = call(RpcRequest::Poll(NodeHealthPoll.into())).await? else { return None };
-        NodeHealthPoll::decode(bytes.as_slice())
+        Some((*status, NodeHealthPoll::decode(bytes.as_slice())?))
     }
 
     async fn reports(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeHealth> {
