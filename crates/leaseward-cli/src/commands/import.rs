@@ -12,11 +12,12 @@ use std::fs::{
 use std::io::{
     Write as _, {self},
 };
+use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use leaseward_http::desired::{Kind, SpecSource, validate_specs};
-use leaseward_import::{Finding, Import, ImportError, import_keepalived, import_pacemaker};
+use leaseward_import::{Finding, Import, ImportError, Machine, import_keepalived, import_pacemaker};
 use leaseward_state::Code;
 use leaseward_state::text::counted;
 use serde_json::json;
@@ -53,6 +54,15 @@ pub(crate) fn run(global: &Global, command: ImportCommand) -> Result<u8, Diagnos
 
     print(&import, &output)?;
     Ok(conclude(&import, &dir, global.dry_run))
+}
+
+/// Returns the floating addresses in this machine's keepalived file. A file that cannot be imported has none.
+pub(crate) fn keepalived_addresses(path: &Path) -> Vec<IpAddr> {
+    let Ok(source) = files::source(path) else { return Vec::new() };
+    let import = import_keepalived(&[Machine { name: None, source }], &mut files::OnDisk { is_only_machine: true });
+    let specs = import.into_iter().flat_map(|import| import.servers);
+    let vips = specs.filter_map(|(_, spec)| spec.parse::<toml::Table>().ok()?.get("vips")?.as_array().cloned());
+    vips.flatten().filter_map(|vip| vip.get("ip")?.as_str()?.split('/').next()?.parse().ok()).collect()
 }
 
 fn refused(error: ImportError) -> Diagnostic {
@@ -138,4 +148,22 @@ fn conclude(import: &Import, dir: &Path, is_dry_run: bool) -> u8 {
         note!("  {} lists every directive", dir.join(REPORT).display());
     }
     is_open.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_virtual_addresses_of_keepalived_float() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keepalived.conf");
+        assert!(keepalived_addresses(&path).is_empty());
+
+        let instance = "vrrp_instance gw {\ninterface lan\nvirtual_router_id 1\nunicast_src_ip 10.0.0.11\n\
+                        virtual_ipaddress {\n10.0.0.1\n192.0.2.50/24 dev wan\n}\n}\n";
+        fs::write(dir.path().join("gw.inc"), instance).unwrap();
+        fs::write(&path, "static_ipaddress {\n10.0.0.11/24 dev lan\n}\ninclude *.inc\n").unwrap();
+        assert_eq!(keepalived_addresses(&path), [IpAddr::from([10, 0, 0, 1]), IpAddr::from([192, 0, 2, 50])]);
+    }
 }

@@ -62,15 +62,16 @@ fn machine_address(settings: &Settings) -> String {
     let is_unknown = settings.node.role == Role::Member && (listen.is_loopback() || listen.is_unspecified());
     let detected = || {
         is_unknown
-            .then(|| source_address(settings.cluster.join.first().and_then(|peer| resolve_with_timeout(peer))))
+            .then(|| source_address(settings.cluster.join.first().and_then(|peer| resolve_with_timeout(peer)), &[]))
             .flatten()
     };
     settings.node.advertise.clone().unwrap_or_else(|| detected().unwrap_or(listen).to_string())
 }
 
-/// Returns the source address of the route to `peer`, or else of the first route. No packet is sent.
-pub(crate) fn own_address(peer: Option<&str>) -> Option<IpAddr> {
-    source_address(peer.and_then(|peer| peer.to_socket_addrs().ok()).into_iter().flatten())
+/// Returns the source address of the route to `peer`, or else of the first route. It passes over each route whose source
+/// is `floating`. No packet is sent.
+pub(crate) fn own_address(peer: Option<&str>, floating: &[IpAddr]) -> Option<IpAddr> {
+    source_address(peer.and_then(|peer| peer.to_socket_addrs().ok()).into_iter().flatten(), floating)
 }
 
 /// Resolves a name without waiting for a silent DNS server, because the servers' leases run out meanwhile.
@@ -83,13 +84,14 @@ fn resolve_with_timeout(peer: &str) -> Option<SocketAddr> {
     })
 }
 
-fn source_address(peers: impl IntoIterator<Item = SocketAddr>) -> Option<IpAddr> {
+fn source_address(peers: impl IntoIterator<Item = SocketAddr>, floating: &[IpAddr]) -> Option<IpAddr> {
     let table = fs::read_to_string("/proc/net/route").unwrap_or_default();
     let routed = route_targets(&table);
     peers.into_iter().chain(routed).find_map(|to| {
         let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+        let own = socket.connect(to).and_then(|()| socket.local_addr()).ok()?.ip();
+        (!floating.contains(&own)).then_some(own)
     })
 }
 
@@ -100,4 +102,16 @@ pub(crate) fn route_targets(table: &str) -> impl Iterator<Item = SocketAddr> {
         let (network, gateway) = (field(1)?, field(2)?);
         Some(SocketAddr::from((Ipv4Addr::from_bits(if gateway == 0 { network | 1 } else { gateway }), 7421)))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn floating_address_is_not_the_machines_own() {
+        let (peer, source) = (Some("127.0.0.1:7421"), IpAddr::from(Ipv4Addr::LOCALHOST));
+        assert_eq!(own_address(peer, &[]), Some(source));
+        assert_ne!(own_address(peer, &[source]), Some(source));
+    }
 }

@@ -14,9 +14,12 @@ use leaseward_state::Code;
 use toml_edit::{DocumentMut, Value};
 
 use crate::args::SetupArguments;
+use crate::commands::import::keepalived_addresses;
 use crate::output::diagnostic::Diagnostic;
 use crate::settings::agent::own_address;
 use crate::settings::{Role, Settings};
+
+const KEEPALIVED_CONF: &str = "/etc/keepalived/keepalived.conf";
 
 /// A settings file with unsaved changes.
 pub(super) struct SettingsFile {
@@ -110,7 +113,9 @@ impl SettingsFile {
     pub(super) fn add_addresses(&mut self, peer: Option<&str>) -> Result<(), Diagnostic> {
         let draft = self.draft()?;
         if !self.has("node", "listen") || draft.node.listen.ip().is_unspecified() {
-            let host = draft.node.advertise.clone().or_else(|| own_address(peer).map(|ip| ip.to_string()));
+            // The kernel may choose a floating address as the source, and nothing but keepalived's file marks it as one.
+            let detect = || own_address(peer, &keepalived_addresses(Path::new(KEEPALIVED_CONF)));
+            let host = draft.node.advertise.clone().or_else(|| detect().map(|ip| ip.to_string()));
             let host = host.ok_or_else(|| {
                 Diagnostic::new(Code::BadValue, "cannot detect this machine's address")
                     .hint("--advertise HOST      the name or address at which other machines reach this one")
