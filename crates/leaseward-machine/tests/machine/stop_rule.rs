@@ -1,7 +1,7 @@
 //! Tests which processes of a command get the stop signal, behind each kind of wrapper and master.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_machine::{BootInstant, GuardOrder, Job, fence};
@@ -25,7 +25,22 @@ const ONCE: &str = "w signalled\nw done\n";
 
 const IN_ORDER: &str = "a signalled\na done\nw signalled\nw done\n";
 
-/// Runs a script until its worker `w` is up, and stops it. Returns the workers' log and the output.
+/// Returns the state and the counts of context switches of each process whose directory is `dir`.
+fn activity(dir: &Path) -> Vec<String> {
+    let processes = std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
+    let own = processes.filter(|process| process.join("cwd").read_link().is_ok_and(|cwd| cwd == dir));
+    let is_relevant = |line: &&str| line.starts_with("Pid:") || line.starts_with("State:") || line.contains("ctxt");
+    let status = |process: PathBuf| std::fs::read_to_string(process.join("status")).unwrap_or_default();
+    own.map(|process| status(process).lines().filter(is_relevant).collect()).collect()
+}
+
+/// Returns whether all processes of a script were asleep at one moment. One scan could miss that they wake each other.
+fn is_settled(dir: &Path) -> bool {
+    let first = activity(dir);
+    !first.is_empty() && first.iter().all(|process| process.contains("(sleeping)")) && first == activity(dir)
+}
+
+/// Runs a script until its worker `w` is up and nothing else is starting, and stops it. Returns the workers' log and the output.
 async fn stop(shell: &str, script: &str, grace: Duration, unfenced: bool) -> (String, String) {
     let fixture = Fixture::new(None);
     let dir = fixture.path();
@@ -48,6 +63,9 @@ async fn stop(shell: &str, script: &str, grace: Duration, unfenced: bool) -> (St
 
     let is_up = |name: &str| dir.join(name).with_extension("up").exists();
     until("the worker is up", || is_up("w") && (is_up("master") || !script.contains("master"))).await;
+    // On a busy machine, the worker can be up before the shell has forked or connected the rest of its pipeline.
+    let real_dir = dir.canonicalize().unwrap();
+    until("the script has settled", || is_settled(&real_dir)).await;
     job.stop(grace).await.unwrap();
     // A repeated request must not repeat the signal.
     job.stop(grace).await.unwrap();

@@ -2,6 +2,9 @@
 //!
 //! A reader that exits first kills its writer with SIGPIPE, in the middle of the writer's shutdown. So its signal waits
 //! until the writers have exited, and it has had time to read the rest.
+//!
+//! Invariant: every scan looks for further readers. One look can miss a pipe, because a shell redirects its descriptors
+//! for a moment, and the stages of a new pipeline connect theirs one by one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,22 +27,21 @@ struct Reader {
 impl Readers {
     /// Finds the readers. Call it before the first signal, while their writers are alive.
     pub(super) fn find(processes: &[Descendant]) -> Self {
-        let mut readers = BTreeMap::new();
-        for process in processes {
-            // A path counts too, because it may be a FIFO. Looking at the file could wait for a stalled disk.
-            let input = descriptor(process, 0).filter(|input| !input.starts_with("/dev"));
-            readers.extend(input.map(|input| (process.pid, Reader { input, until: None })));
-        }
-        if !readers.is_empty() {
-            let outputs = outputs(processes);
-            readers.retain(|_, reader| outputs.contains(&reader.input));
-        }
-        Self(readers)
+        let mut readers = Self(BTreeMap::new());
+        readers.advance(processes, BootInstant::now());
+        readers
     }
 
-    /// Notes which readers still have a writer among `stopping`. Returns when the next wait ends, if that is known.
+    /// Notes which readers have a writer among `stopping`. Returns when the next wait ends, if that is known.
     pub(super) fn advance(&mut self, stopping: &[Descendant], now: BootInstant) -> Option<BootInstant> {
-        let outputs = if self.0.is_empty() { Vec::new() } else { outputs(stopping) };
+        // A path counts too, because it may be a FIFO. Looking at the file could wait for a stalled disk.
+        let input = |process: &Descendant| Some((process.pid, descriptor(process, 0)?));
+        let inputs: Vec<_> =
+            stopping.iter().filter_map(input).filter(|(_, input)| !input.starts_with("/dev")).collect();
+        let outputs = if self.0.is_empty() && inputs.is_empty() { Vec::new() } else { outputs(stopping) };
+        let found = inputs.into_iter().filter(|(_, input)| outputs.contains(input));
+        self.0.extend(found.map(|(pid, input)| (pid, Reader { input, until: None })));
+
         for reader in self.0.values_mut() {
             let has_writer = outputs.contains(&reader.input);
             reader.until = (!has_writer).then(|| reader.until.unwrap_or(now + BACKGROUND_TIMEOUT));
@@ -65,4 +67,41 @@ fn outputs(processes: &[Descendant]) -> Vec<PathBuf> {
 
 fn descriptor(process: &Descendant, number: u8) -> Option<PathBuf> {
     std::fs::read_link(format!("/proc/{}/fd/{number}", process.listed)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::process::{Child, Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn reader_is_found_once_its_writer_has_its_output_back() {
+        let script = "{ echo >&2; read _; } >/dev/null; read _";
+        let mut writer = Command::new("sh");
+        let writer = writer.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut writer = writer.spawn().unwrap();
+        let mut reader = Command::new("cat").stdin(writer.stdout.take().unwrap()).spawn().unwrap();
+        let describe = |child: &Child| Descendant {
+            listed: child.id(),
+            pid: Pid::from_raw(child.id().cast_signed()),
+            parent: std::process::id(),
+            is_child: true,
+        };
+        let (processes, mut progress) = ([describe(&writer), describe(&reader)], writer.stderr.take().unwrap());
+
+        progress.read_exact(&mut [0]).unwrap();
+        let mut readers = Readers::find(&processes);
+        assert!(!readers.is_waiting(&processes[1]));
+        writer.stdin.as_ref().unwrap().write_all(b"\n").unwrap();
+        let deadline = BootInstant::now() + 60 * BACKGROUND_TIMEOUT;
+        while !readers.is_waiting(&processes[1]) {
+            assert!(BootInstant::now() < deadline, "the reader was not found");
+            readers.advance(&processes, BootInstant::now());
+            std::thread::yield_now();
+        }
+        writer.wait().unwrap();
+        reader.wait().unwrap();
+    }
 }
