@@ -62,6 +62,40 @@ async fn address_leaves_a_failed_link_until_no_machine_is_better() {
 }
 
 #[tokio::test]
+async fn addresses_are_added_removed_and_passed_on_without_a_restart() {
+    let Some(mut hosts) = hosts(&[]).await else { return };
+    let (added, taken) = ("10.78.0.101", "10.78.0.102");
+    let has = |hosts: &Hosts, ip: &str| hosts.network().has("h1", ip.parse().expect("an address"));
+    apply(&hosts, &[FLOATING, FLOATING_V6], "");
+    let before = hosts.phase("web", "running").await;
+
+    hosts.network().ip(CLIENT, &format!("addr add {taken} dev eth1"));
+    apply(&hosts, &[FLOATING, added, taken], "");
+    shows(&hosts, "status", "server web lacks an address").await;
+    assert_eq!([FLOATING, FLOATING_V6, added, taken].map(|ip| has(&hosts, ip)), [true, false, true, false]);
+
+    // The next agent finds the spec with which the server was started.
+    hosts.kill_agent(0);
+    hosts.start_agent(0);
+    hosts.network().ip(CLIENT, &format!("addr del {taken}/32 dev eth1"));
+    until_served_by(&hosts, taken, "h1").await;
+    hosts.until("the warning is cleared", async |hosts| hosts.cli(&["status"]).status.success()).await;
+
+    let folder = hosts.dir().join("specs");
+    let web = fs::read_to_string(hosts.dir().join("web.toml")).unwrap();
+    fs::create_dir_all(folder.join("servers")).unwrap();
+    fs::write(folder.join("servers/web.toml"), web.replace(&format!("[[vips]]\nip = {added:?}\n"), "")).unwrap();
+    let other = format!("candidates = ['h2']\nvips = [{{ ip = '{added}', probe = false }}]");
+    fs::write(folder.join("servers/other.toml"), other).unwrap();
+    hosts.must(&["apply", "-f", &folder.to_string_lossy(), "--yes", "--stable-for", "1s"]);
+    assert!(hosts.network().has("h2", added.parse().unwrap()));
+    assert_eq!([FLOATING, FLOATING_V6, added, taken].map(|ip| has(&hosts, ip)), [true, false, false, true]);
+
+    let after = hosts.phase("web", "running").await;
+    assert_eq!((&after["token"], &after["pid"]), (&before["token"], &before["pid"]));
+}
+
+#[tokio::test]
 async fn address_follows_its_service_and_takes_it_off_a_failed_link() {
     let Some(hosts) = hosts(&[]).await else { return };
     let define = |kind: &str, name: &str, text: String| {

@@ -174,6 +174,7 @@ impl DryRun {
     /// Runs the planner and the simulated machines until the state stops changing.
     fn run(&mut self, before: &State, history: &History<'_>) {
         self.pass_new_checks();
+        self.state.assume_addresses_released();
         for _ in 0..PREDICTION_ROUNDS_MAX {
             let mut changed = self.simulate_services() | self.simulate_machines(history);
             changed |= self.simulate_fencing(before, history);
@@ -499,7 +500,8 @@ impl DryRun {
         }
 
         // The agent restarts such a server under the same token.
-        let restarts_in_place = old.zip(new).is_some_and(|(old, new)| is_up(old) && !old.spec.runs_alike(&new.spec));
+        let restarts_in_place =
+            old.zip(new).is_some_and(|(old, new)| is_up(old) && before.restarts_for(name, &new.spec));
         let stays = new.is_some_and(|new| is_up(new) && !restarts_in_place || token(Some(new)).is_none());
         if old.is_some() && token(old) == token(new) && stays {
             return None;

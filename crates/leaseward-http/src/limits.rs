@@ -152,3 +152,9 @@ pub(crate) const APPLY_ROUND_BYTES: usize = 256 << 10;
 
 /// The time that each comparison with hidden values takes at least, because it can confirm a guess.
 pub(crate) const COMPARISON_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a new spec waits for another server to release one of its addresses. An agent needs milliseconds.
+pub(crate) const ADDRESS_RELEASE_WAIT: Duration = Duration::from_secs(2);
+
+/// How often that wait looks at the state.
+pub(crate) const ADDRESS_RELEASE_POLL: Duration = Duration::from_millis(20);

@@ -22,7 +22,14 @@ pub(crate) fn lifecycle(dir: &str) {
         let stamps = format!("{dir}/stamps-0");
         let deadline = BootInstant::now() + WAIT_MAX;
         let spec = spec([lab_exe().to_str().expect("UTF-8"), "attack", "victim", &stamps]);
-        let order = StartOrder { server: server(0), spec, token: FencingToken(7), deadline, clients: Vec::new() };
+        let order = StartOrder {
+            server: server(0),
+            spec,
+            token: FencingToken(7),
+            deadline,
+            clients: Vec::new(),
+            is_rolled_back: false,
+        };
         supervisor.start(order).await.expect("start");
         let event = timeout(WAIT_MAX, events.recv()).await.expect("in time").expect("an event");
         assert_matches!(event.what, SupervisorEventKind::Started { .. }, "{event:?}");
@@ -54,7 +61,14 @@ pub(crate) fn serve(dir: &str, ttl_ms: &str) {
         let spec = std::fs::read(format!("{dir}/spec.json")).expect("a specification");
         let spec = serde_json::from_slice(&spec).expect("a specification");
         let deadline = BootInstant::now() + ttl;
-        let order = StartOrder { server: server(0), spec, token: FencingToken(7), deadline, clients: Vec::new() };
+        let order = StartOrder {
+            server: server(0),
+            spec,
+            token: FencingToken(7),
+            deadline,
+            clients: Vec::new(),
+            is_rolled_back: false,
+        };
         supervisor.start(order).await.expect("start");
         println!("ready");
         std::future::pending::<()>().await;

@@ -225,6 +225,25 @@ impl Addresses {
         result
     }
 
+    /// As [`Self::release`], but leaves the addresses in `keep` that are on the right interface. No claim for this server
+    /// may be in progress.
+    ///
+    /// # Errors
+    /// Why another address may still be assigned.
+    pub async fn release_except(&self, server: &ServerName, keep: &[FloatingAddress]) -> Result<(), AddressError> {
+        let is_kept = |record: &Record| {
+            let is_there = |it: &FloatingAddress| it.interface.as_ref().is_none_or(|name| *name == record.interface);
+            keep.iter().any(|it| it.ip.parse() == Ok(record.ip) && is_there(it))
+        };
+        let mut result = Ok(());
+        for record in self.inner.records.list()?.iter().filter(|it| it.server == *server && !is_kept(it)) {
+            result = result.and(self.remove_address(record.ip, server).await.map(drop));
+        }
+        // The list omits a record that cannot be read.
+        let mut remaining = self.held_addresses(server).into_iter().filter(|held| !is_kept(&held.record));
+        result.and(remaining.try_for_each(|held| self.inner.records.check_absent(held.record.ip, server)))
+    }
+
     /// Confirms [`Self::release`], which skips the records that it cannot read.
     pub(crate) fn check_released(
         &self,

@@ -275,6 +275,15 @@ pub const MOUNTS_STACKED_MAX: usize = 16;
 /// second of its deadline, and a busy machine needs a little longer.
 pub const ADDRESS_CONFLICT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The pause before a failed change of a running server's addresses is retried.
+pub(crate) const ADDRESS_CHANGE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The pause before `address_add` is repeated after a start or a failure, when late requests are likeliest. It doubles.
+pub(crate) const ADDRESS_REPEAT_FIRST: Duration = Duration::from_secs(5);
+
+/// The longest such pause. A cloud limits the rate of requests.
+pub(crate) const ADDRESS_REPEAT_MAX: Duration = Duration::from_secs(60);
+
 /// Keepalives per watchdog timeout, so that two in a row may be late.
 pub const WATCHDOG_PETS: u32 = 4;
 

@@ -14,7 +14,7 @@
 //! - A record of an earlier token lists mounts that could not be released. They become this instance's, and those that
 //!   its spec lacks are still unmounted at its end.
 
-mod addresses;
+pub(crate) mod addresses;
 pub(crate) mod correction;
 pub(crate) mod mount;
 mod mounts;
@@ -142,10 +142,12 @@ pub(crate) struct ServerResources {
     spec: ServerSpec,
     files: Files,
     log: PathBuf,
-    /// Makes the server's hooks run one at a time.
+    /// Makes the server's hooks and the changes of its addresses run one at a time.
     hook_lock: Arc<Mutex<()>>,
     addresses: Addresses,
     shim: launch::Program,
+    /// Whether the server returns after a failed move.
+    pub(crate) is_rolled_back: bool,
 }
 
 impl ServerResources {
@@ -158,7 +160,7 @@ impl ServerResources {
     ) -> Option<Self> {
         let Work::Server { run_dir, log, spec, .. } = &order.work else { return None };
         let (files, log, spec) = (Files::new(run_dir, &order.server), log.clone(), (**spec).clone());
-        Some(Self { order, spec, files, log, hook_lock, addresses, shim })
+        Some(Self { order, spec, files, log, hook_lock, addresses, shim, is_rolled_back: false })
     }
 
     /// Sets up a server's resources, up to and including `pre_start`. If the call is cancelled, everything that may
@@ -342,7 +344,12 @@ impl ServerResources {
 
     /// Runs the hook of a step; returns whether there is one.
     async fn hook_if_any(&self, step: HookStep, until: Option<&DeadlineWatch>) -> Result<bool, StepFailure> {
-        let Some(hook) = self.hook(step) else { return Ok(false) };
+        let Some(program) = self.hook_program(step, until) else { return Ok(false) };
+        self.run(program, until).await.map(|()| true)
+    }
+
+    fn hook_program(&self, step: HookStep, until: Option<&DeadlineWatch>) -> Option<Program> {
+        let hook = self.hook(step)?;
         let mut argv = hook.command.clone();
         argv.push(step.name().to_owned());
 
@@ -355,7 +362,7 @@ impl ServerResources {
         // In the other steps the file may be on a file system that is not mounted, or that hangs.
         let reads_file =
             matches!(step, HookStep::PreStart | HookStep::PostStart | HookStep::PreStop | HookStep::PostStop);
-        let program = Program {
+        Some(Program {
             directory,
             environment: self.environment(step, until),
             timeout: Duration::from_millis(hook.timeout_ms),
@@ -364,9 +371,7 @@ impl ServerResources {
             env_file: self.spec.env_file.clone().filter(|_| reads_file).map(|path| (path, self.spec.user.clone())),
             reports_leftovers: true,
             ..self.builtin(step, argv, until)
-        };
-        self.run(program, until).await?;
-        Ok(true)
+        })
     }
 
     /// Runs `mount` or `umount` as if it were the hook of a step. Its last argument is the mount point, and the only one

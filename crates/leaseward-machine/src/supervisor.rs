@@ -20,6 +20,7 @@ pub(crate) mod restart;
 mod standby;
 pub(crate) mod state_file;
 mod survivors;
+mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -33,7 +34,9 @@ use std::time::Duration;
 use leaseward_os::{TaskSet, spawn};
 use leaseward_state::Failure;
 use leaseward_state::name::{MachineName, ServerName};
-use leaseward_state::server::{Certificate, Connection, Exit, HookStep, IdleCause, ServerSpec, StuckStep};
+use leaseward_state::server::{
+    Certificate, Connection, Exit, FloatingAddress, HookStep, IdleCause, ServerSpec, StuckStep,
+};
 use leaseward_state::token::FencingToken;
 use leaseward_state::unit::UnitOrders;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -88,6 +91,8 @@ pub struct StartOrder {
     pub deadline: BootInstant,
     /// The connections of the previous instance. They get tickle ACKs when the addresses are announced here.
     pub clients: Vec<Connection>,
+    /// Whether the server returns after a failed move. It then starts even if `address_add` fails for a passing reason.
+    pub is_rolled_back: bool,
 }
 
 /// How to stop a server.
@@ -170,6 +175,13 @@ pub enum SupervisorEventKind {
     Idle {
         /// Why it serves nothing.
         cause: IdleCause,
+    },
+    /// The server holds no address beyond those of a revised spec. Emitted again when it gets one that it lacked.
+    AddressesChanged {
+        /// The version that [`Supervisor::revise`] was given.
+        version: u64,
+        /// The addresses of that spec that the server lacks.
+        unclaimed: Vec<FloatingAddress>,
     },
     /// A start step failed while no caller was waiting: in a restart in place, or in `post_start`.
     HookFailed {
@@ -314,7 +326,8 @@ impl Supervisor {
         Ok((Self { commands, config, addresses, leftovers, tolerated, inherited, held_mounts }, adopted, event_rx))
     }
 
-    /// Watches the resources that may have outlived their lease: a warning for each, by the path of its record.
+    /// Watches the resources that may have outlived their lease, and the addresses that running servers may lack: a
+    /// warning for each, by the path of its record.
     #[must_use]
     pub fn leftovers(&self) -> watch::Receiver<BTreeMap<PathBuf, String>> {
         self.leftovers.clone()
@@ -484,10 +497,19 @@ impl Supervisor {
     /// nothing if the server has exited, runs under another token, or would need a restart
     /// ([`ServerSpec::runs_alike`]).
     ///
+    /// With `address_version`, the spec may also [change the addresses](ServerSpec::changes_only_addresses), unless a
+    /// later version was applied. [`SupervisorEventKind::AddressesChanged`] follows.
+    ///
     /// # Errors
     /// [`Error::Closed`].
-    pub async fn revise(&self, server: &ServerName, token: FencingToken, spec: ServerSpec) -> Result<()> {
-        let command = Command::Revise { server: server.clone(), token, spec: Box::new(spec) };
+    pub async fn revise(
+        &self,
+        server: &ServerName,
+        token: FencingToken,
+        spec: ServerSpec,
+        address_version: Option<u64>,
+    ) -> Result<()> {
+        let command = Command::Revise { server: server.clone(), token, spec: Box::new(spec), address_version };
         self.commands.send(command).await.map_err(|_| Error::Closed)
     }
 

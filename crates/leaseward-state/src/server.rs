@@ -22,8 +22,10 @@
 //! `instance.rs` and `apply/instances.rs` turn a per-machine server into one ordinary server for each machine.
 //! `rearrange.rs` and `apply/rearrange.rs` displace servers, and move those that violate their placement rules.
 //! `survivor.rs` and `proof.rs` decide when elapsed time may stand in for a proof of death.
+//! `addresses.rs` and `apply/addresses.rs` follow the addresses that a running server gains and loses.
 //! `retry.rs` follows a server that has failed everywhere, and `held_mounts.rs` one whose mounts cannot be released.
 
+pub(crate) mod addresses;
 pub(crate) mod apply;
 pub(crate) mod command;
 pub(crate) mod delegation;
@@ -58,6 +60,7 @@ use crate::policy::Pause;
 use crate::table::Table;
 use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
 
+pub use addresses::AddressOrders;
 pub use delegation::{delegate, escape_warning, unit_delegate};
 pub use durations::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
 pub use held_mounts::query::{MountPin, failed_move, held_on, mount_pin};

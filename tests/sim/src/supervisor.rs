@@ -279,7 +279,7 @@ impl Supervise for Supervisor {
         self.publish_held_mounts();
     }
 
-    async fn revise(&self, server: &ServerName, token: FencingToken, spec: ServerSpec) {
+    async fn revise(&self, server: &ServerName, token: FencingToken, spec: ServerSpec, _: Option<u64>) {
         if let Some(number) = self.change(server, |entry| entry.token == token, |entry| entry.number) {
             self.0.checker.revise(number, spec);
         }

@@ -289,7 +289,8 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String
     let route = Route::server(&name)?;
     let route = if force { route.with("force", true) } else { route };
     let moves = moves::announce(session, &route, existing.as_ref(), &spec).await;
-    let before = existing.filter(|server| is_restarted(server, &spec));
+    let is_in_place = moves::changes_addresses_in_place(session, &route, existing.as_ref(), &spec).await;
+    let before = existing.filter(|server| !is_in_place && is_restarted(server, &spec));
     let effects = moves
         .iter()
         .map(|planned| format!("{} {}", if planned.to.is_some() { "moves" } else { "stops" }, planned.server));

@@ -275,8 +275,8 @@ impl Agent {
         let mut set_reports = BTreeMap::new();
         let (publish, network) = watch::channel(None);
         let mut monitor = TaskSet::new();
-        let (addresses, leftovers) = (self.supervisor.addresses().clone(), self.supervisor.leftovers());
-        monitor.spawn(network::monitor(addresses, leftovers, self.gateways.clone(), publish));
+        let (addresses, warnings) = (self.supervisor.addresses().clone(), self.supervisor.leftovers());
+        monitor.spawn(network::monitor(addresses, warnings, self.gateways.clone(), publish));
         let (publish, disks) = watch::channel(None);
         let directories = vec![self.config.data.clone(), self.config.run_dir.clone(), self.config.log_dir.clone()];
         monitor.spawn(disks::monitor(directories, publish));

@@ -4,11 +4,13 @@ use std::assert_matches;
 
 use leaseward_failover::placement::move_objection;
 use leaseward_failover::predict::predict_deaths;
-use leaseward_state::machine::{DiskFault, ReportDisks};
+use leaseward_state::feature::PREVIOUS_LEVEL;
+use leaseward_state::machine::{DiskFault, MachinePoll, ReportDisks};
 use leaseward_state::network::LinkFault::{Down, NoCarrier, NoGateway, Recovering};
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{Failback, ServerSpec};
-use leaseward_state::{Command, Reply};
+use leaseward_state::poll::Respond;
+use leaseward_state::server::{Failback, Hook, HookStep, ServerCommand, ServerSpec};
+use leaseward_state::{Command, Refusal, Reply};
 
 use crate::run::add_address;
 use crate::world::{World, machine, machines, ms, server};
@@ -67,6 +69,82 @@ fn paused_pinned_and_unaffected_servers_stay() {
         world.link("m1", Some(Down));
         assert_eq!(world.converge(), "");
     }
+}
+
+fn put(world: &mut World, name: &str, ips: &[&str]) -> Reply {
+    let mut spec = ServerSpec { candidates: machines(&["m1", "m2"]), ..ServerSpec::new(["serve"]) };
+    ips.iter().for_each(|ip| add_address(&mut spec, ip));
+    world.apply(Command::PutServer { server: server(name), spec: Box::new(spec), if_version: None })
+}
+
+/// Confirms a version of `web` on m1. `lacking` are the positions of the addresses that are not claimed.
+fn confirm(world: &mut World, version: u64, lacking: &[usize]) -> Reply {
+    let web = world.state.server(&server("web")).expect("it exists");
+    let (token, unclaimed) =
+        (web.last_token.expect("it has run"), lacking.iter().map(|at| web.spec.addresses[*at].clone()).collect());
+    let (machine, server) = (machine("m1"), server("web"));
+    world.apply(ServerCommand::ConfirmAddresses { machine, server, token, version, unclaimed }.into())
+}
+
+#[test]
+fn link_of_an_added_address_moves_the_server_only_once_it_has_the_address() {
+    let mut world = running(|spec| spec.addresses[0].ip = "10.2.0.50".into());
+    world.link("m1", Some(Down));
+    assert_eq!(world.predict("web", |spec| add_address(spec, "10.1.0.50")), []);
+    put(&mut world, "web", &["10.2.0.50", "10.1.0.50"]);
+    assert_eq!(world.converge(), "");
+    assert_eq!(confirm(&mut world, 2, &[1]), Reply::Done);
+    assert_eq!(world.reload().converge(), "");
+    confirm(&mut world, 2, &[]);
+    assert_eq!(world.converge(), "-web +web@m2");
+}
+
+#[test]
+fn removed_address_is_free_only_after_its_release_or_a_proof_of_death() {
+    for is_lost in [false, true] {
+        let mut world = running(|spec| add_address(spec, "fd00::a"));
+        put(&mut world, "web", &["10.1.0.50"]);
+        assert_matches!(confirm(&mut world, 1, &[]), Reply::Refused(Refusal::Outdated(_)));
+        if is_lost {
+            world.close("m1");
+        }
+        assert_matches!(put(&mut world, "api", &["FD00::A"]), Reply::Refused(Refusal::InUse { .. }));
+        let _ = if is_lost { world.confirm_dead("m1") } else { confirm(&mut world, 2, &[]) };
+        assert_eq!(put(&mut world, "api", &["FD00::A"]), Reply::Version(1));
+    }
+}
+
+#[test]
+fn change_of_addresses_restarts_a_server_unless_its_agent_and_the_cluster_support_it() {
+    for (level, release, restarts) in
+        [(PREVIOUS_LEVEL + 1, "0.2.0", false), (PREVIOUS_LEVEL + 1, "0.1.2", true), (PREVIOUS_LEVEL, "0.2.0", true)]
+    {
+        let mut world = World::at_level(level);
+        world.machine_with("m1", |profile| profile.version = release.into());
+        put(&mut world, "web", &["10.1.0.50"]);
+        assert_eq!(world.converge(), "+web@m1");
+        assert_eq!(world.predict("web", |spec| add_address(spec, "10.1.0.51")).len(), usize::from(restarts));
+        assert_eq!(world.predict("web", |spec| spec.addresses.clear()).len(), 1);
+        put(&mut world, "web", &["10.1.0.50", "10.1.0.51"]);
+        let view = MachinePoll(machine("m1"), world.state.revision()).respond(&world.state).read();
+        assert_eq!(view.addresses.revised.is_empty(), restarts);
+    }
+}
+
+#[test]
+fn agent_learns_that_a_server_with_an_address_hook_returns_from_a_failed_move() {
+    let mut world = running(|spec| drop(spec.hooks.insert(HookStep::AddressAdd, Hook::new(vec!["/add".into()], 1))));
+    let is_rolled_back = |world: &World, name| {
+        let view = MachinePoll(machine(name), world.state.revision()).respond(&world.state).read();
+        view.addresses.rolled_back.contains(&server("web"))
+    };
+    world.move_to("web", "m2");
+    world.dead("web", None);
+    world.apply_plan();
+    assert!(!is_rolled_back(&world, "m2"));
+    world.not_started("web");
+    assert_eq!(world.converge(), "+web@m1");
+    assert!(is_rolled_back(&world, "m1"));
 }
 
 #[test]

@@ -88,9 +88,7 @@ fn flag_missing_set(after: &State, server: &mut Predicted) {
 fn restarts_in_place(before: &State, after: &State) -> Vec<String> {
     let token = |state: &State, name: &ServerName| Some(state.server(name)?.assignment()?.token);
     let keeps_token = |name: &ServerName| token(before, name).is_some() && token(before, name) == token(after, name);
-    let changed = after.servers().filter(|(name, new)| {
-        keeps_token(name) && before.server(name).is_some_and(|old| !old.spec.runs_alike(&new.spec))
-    });
+    let changed = after.servers().filter(|(name, new)| keeps_token(name) && before.restarts_for(name, &new.spec));
 
     // A restart spreads to the server's dependents and to the companions of its services, transitively.
     let mut open: Vec<_> = changed.map(|(name, _)| name).collect();

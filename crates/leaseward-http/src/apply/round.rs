@@ -5,7 +5,7 @@
 //! Invariants:
 //! - No server or service is created while one that is being removed may still run, because it may be a renamed copy.
 //!   The exception is a service that can be removed only after a creation; `plan.rs` reports it.
-//! - A server gets an address only after its previous owner has stopped.
+//! - A server gets an address only after its previous owner has released it.
 
 use leaseward_state::command::Condition;
 use leaseward_state::limits::ATOMIC_COMMANDS_MAX;
@@ -125,13 +125,17 @@ impl<'a> Round<'a> {
                     check_satisfiable(&self.state, name, spec)?;
                     check_restart(&self.state, name, spec)?;
                 }
+                if self.state.releasing_server(name, spec).is_some() {
+                    self.is_waiting = true;
+                    return Ok(false);
+                }
                 if self.awaits_address(name, spec) {
                     // An address that its owner keeps is an error, not a wait.
                     try_commands(&self.state, &commands)?;
                     self.is_waiting = true;
                     return Ok(false);
                 }
-                commands.extend(self.state.server(name).and_then(|old| follow_up(&self.state, name, old, all_changes)));
+                commands.extend(follow_up(&self.state, name, spec, all_changes));
             }
             Target::Server(name, None) if with_instances(&self.state, name).any(may_be_alive) => {
                 if with_instances(&self.state, name).any(|server| server.wanted == Wanted::Running) {
@@ -228,14 +232,16 @@ fn try_commands(state: &State, commands: &[Command]) -> Result<State, Box<Proble
 }
 
 /// Returns the command that an updated server needs besides its spec.
-fn follow_up(state: &State, name: &ServerName, old: &Server, all: &[&Change]) -> Option<Command> {
+fn follow_up(state: &State, name: &ServerName, new: &ServerSpec, all: &[&Change]) -> Option<Command> {
+    let old = state.server(name)?;
     let has_failed = old.wanted == Wanted::Running && matches!(old.placement, Placement::Failed { .. });
     if has_failed || is_pruned(state, name) {
         return Some(Command::SetWanted { server: name.clone(), wanted: Wanted::Running });
     }
     // Unlike the agent's own restart, this one reports when the address has been released.
     let hands_over = new_specs(all).any(|(other, spec)| other != name && shares_address(&old.spec, spec));
-    (hands_over && old.is_staying()).then(|| Command::Restart { server: name.clone() })
+    let needs_restart = hands_over && old.is_staying() && !state.changes_addresses_in_place(name, new);
+    needs_restart.then(|| Command::Restart { server: name.clone() })
 }
 
 fn new_specs<'a>(changes: &'a [&'a Change]) -> impl Iterator<Item = (&'a ServerName, &'a ServerSpec)> {

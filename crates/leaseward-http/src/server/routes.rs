@@ -29,6 +29,7 @@ use crate::api::Api;
 use crate::desired::Kind;
 use crate::desired::secrets::restored;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
+use crate::limits::{ADDRESS_RELEASE_POLL, ADDRESS_RELEASE_WAIT};
 use crate::model::{BeginPause, History, Operation, Problem};
 use crate::page::Page;
 use crate::problem;
@@ -145,6 +146,14 @@ async fn put(
         super::unit::survey(&api, &state, &server, &spec).await.verdict(write.dry_run)?;
     }
 
+    // The previous request may just have removed one of the addresses from a running server.
+    let released = async {
+        while api.local_state().releasing_server(&server, &spec).is_some() {
+            tokio::time::sleep(ADDRESS_RELEASE_POLL).await;
+        }
+    };
+    tokio::time::timeout(ADDRESS_RELEASE_WAIT, released).await.ok();
+
     let command = Command::replace_server(&state, server.clone(), spec, write.version());
     let (revision, _) = api.commit_single(&write, command).await?;
     let is_new = api.local_state().server(&server).is_some_and(|found| found.created == revision);
@@ -157,10 +166,7 @@ pub(crate) fn check_restart(
     server: &ServerName,
     spec: &ServerSpec,
 ) -> Result<(), Box<Problem>> {
-    match state.server(server) {
-        Some(old) if !old.spec.runs_alike(spec) => check_unpaused(state, server, "its new spec"),
-        _ => Ok(()),
-    }
+    if state.restarts_for(server, spec) { check_unpaused(state, server, "its new spec") } else { Ok(()) }
 }
 
 /// Refuses what would restart a server, if that is paused or the cluster is in maintenance mode.

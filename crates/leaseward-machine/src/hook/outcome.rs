@@ -39,6 +39,11 @@ impl HookOutcome {
         }
     }
 
+    /// Returns whether a retry on this machine cannot succeed.
+    pub(crate) fn is_permanent_here(self) -> bool {
+        matches!(self, Self::WrongHere | Self::WrongEverywhere | Self::NeedsFence)
+    }
+
     /// Returns the outcome of a hook that was killed, by Leaseward or by another process.
     #[must_use]
     pub fn cut_short(step: HookStep) -> Self {

@@ -12,12 +12,14 @@ use tokio::sync::{Mutex, Notify, oneshot, watch};
 use tokio::task::AbortHandle;
 
 use super::dead_end::DeadEnd;
+use super::upkeep::Upkeep;
 use super::{Phase, ServerReport, Started, StopMode, SupervisorConfig, SupervisorEventKind};
 use crate::error::Error;
 use crate::hook::outcome::HookOutcome;
 use crate::os::clock::BootInstant;
 use crate::os::file_limit;
 use crate::os::process::Pidfd;
+use crate::resources::addresses::Kept;
 use crate::resources::obstacle::Obstacle;
 use crate::resources::{
     StepFailure, {self},
@@ -60,6 +62,12 @@ pub(super) enum Notice {
     TeardownDone(Result<(), StepFailure>, Option<Obstacle>),
     TeardownDue,
     Checked(Result<(), Failure>, Verdict),
+    /// A round of work on the addresses has ended. `was_ready` is what the round knew of the server.
+    AddressesKept {
+        round: u64,
+        was_ready: bool,
+        kept: Kept,
+    },
     /// A mount that had a fault is intact again.
     MountsRestored,
     /// A daemon has started, with this main process.
@@ -135,6 +143,9 @@ pub(super) struct Entry {
     pub(super) start_waiters: Vec<oneshot::Sender<Result<Started>>>,
     pub(super) mounts_fate: MountsFate,
     pub(super) dead_end: DeadEnd,
+    pub(super) upkeep: Upkeep,
+    /// Whether the server returns after a failed move.
+    pub(super) is_rolled_back: bool,
 }
 
 /// What the cluster has decided on mounts that a teardown cannot release.
@@ -188,6 +199,8 @@ impl Entry {
     pub(super) fn new(token: FencingToken, spec: ServerSpec, deadline: BootInstant, attempt: u32) -> Self {
         Self {
             token,
+            upkeep: Upkeep::new(&spec),
+            is_rolled_back: false,
             spec,
             unit: None,
             downtime: Downtime::default(),

@@ -5,6 +5,7 @@
 //! older runs are ignored.
 
 mod actions;
+mod addresses;
 mod adopt;
 mod dead_ends;
 mod downtime;
@@ -88,6 +89,7 @@ pub(super) enum Command {
         server: ServerName,
         token: FencingToken,
         spec: Box<ServerSpec>,
+        address_version: Option<u64>,
     },
     Correct(ServerName, FencingToken, Box<ServerSpec>),
     /// The second token gets the mounts of the first; `None` if none may.
@@ -261,7 +263,9 @@ impl Owner {
                 self.resume_unpaused();
                 let _ = reply.send(());
             }
-            Command::Revise { server, token, spec } => self.revise(&server, token, *spec),
+            Command::Revise { server, token, spec, address_version } => {
+                self.revise(&server, token, *spec, address_version);
+            }
             Command::Correct(server, token, spec) => self.correct(&server, token, &spec),
             Command::PassMounts(server, token, successor) => self.pass_mounts(&server, token, successor),
 
@@ -290,7 +294,7 @@ impl Owner {
             return;
         }
 
-        let StartOrder { server, spec, token, deadline, clients } = order;
+        let StartOrder { server, spec, token, deadline, clients, is_rolled_back } = order;
         if !clients.is_empty() {
             let connections = clients.iter().map(|client| (client.local, client.peer)).collect();
             self.addresses.set_connections(&server, connections);
@@ -325,7 +329,7 @@ impl Owner {
             "only an entry whose teardown is complete, or whose mounts were passed on, is replaced"
         );
         self.forget_stuck_teardown(&server);
-        let mut entry = Entry { unit: spec.unit.clone(), ..Entry::new(token, spec, deadline, attempt) };
+        let mut entry = Entry { unit: spec.unit.clone(), is_rolled_back, ..Entry::new(token, spec, deadline, attempt) };
         entry.start_waiters.push(reply);
         self.entries.insert(server.clone(), entry);
         self.launch(&server);
@@ -390,8 +394,9 @@ impl Owner {
         let (run, hook_lock) = (entry.run, entry.hook_lock.clone());
         let inherited =
             entry.unit.as_ref().and_then(|unit| self.inherited.borrow().get(unit).copied()).unwrap_or_default();
-        let resources =
+        let mut resources =
             ServerResources::new(order.clone(), hook_lock, self.addresses.clone(), self.shim_pool.program.clone());
+        resources.iter_mut().for_each(|resources| resources.is_rolled_back = entry.is_rolled_back);
         self.publish_holdings();
         let armed = self.feeder.as_ref().map(FeederLink::armed);
         self.send_later(server, run, async move {
@@ -448,6 +453,7 @@ impl Owner {
             any = true;
             // The deadline is recorded before it is sent, because an unacknowledged extension may be in force.
             entry.deadline = entry.deadline.max(deadline);
+            entry.upkeep.extend(entry.deadline);
             entry.until.send_if_modified(|at| {
                 let advances = *at > BootInstant(0) && *at < deadline;
                 *at = if advances { deadline } else { *at };
@@ -520,6 +526,7 @@ impl Owner {
 
     /// Asks a running server to stop, and kills it if it does not.
     pub(super) fn end(&mut self, server: &ServerName, mode: StopMode) {
+        self.leave_addresses(server);
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };

@@ -153,6 +153,48 @@ async fn hook_gets_its_documented_environment() {
 }
 
 #[tokio::test]
+async fn address_hook_is_repeated_by_an_adopting_agent_until_the_stop_begins() {
+    let fixture = Fixture::new(None);
+    let (steps, dir) = (fixture.path().join("steps"), fixture.path().display());
+    let mut spec = shell(&format!("trap '' TERM; until [ -e {dir}/exit ]; do sleep 0.05; done"));
+    let script = format!(
+        "cd {dir}; echo $LEASEWARD_OPERATION_ID >>steps
+         [ ! -e hang ] || {{ rm hang; echo $$ >pid; exec sleep 600; }}; [ ! -e down ] || {{ echo secret; exit 1; }}"
+    );
+    add_hooks(&mut spec, &[HookStep::AddressAdd], &script);
+    add_hooks(&mut spec, &[HookStep::AddressDel], &format!("echo $1 >>{dir}/steps"));
+    spec.hooks.values_mut().for_each(|hook| hook.timeout_ms = 10 * WAIT_MAX_MS);
+
+    // Only a rollback starts although the hook fails.
+    std::fs::write(fixture.path().join("down"), "").unwrap();
+    let (supervisor, _, _events) = supervise(&fixture).await;
+    assert_matches!(supervisor.start(order(spec.clone())).await, Err(Error::Hook { step: HookStep::AddressAdd, .. }));
+    let pid = supervisor.start(StartOrder { is_rolled_back: true, ..order(spec) }).await.unwrap().pid;
+    drop(supervisor);
+
+    let (supervisor, _, _events) = supervise(&fixture).await;
+    let warning = || supervisor.leftovers().borrow().values().next().cloned();
+    until("a repeat fails", || warning().is_some()).await;
+    assert!(warning().is_some_and(|text| text.contains("address_add fails") && !text.contains("secret")));
+    assert!(is_alive(pid));
+
+    std::fs::write(fixture.path().join("hang"), "").unwrap();
+    let hook_pid = || lines(&fixture.path().join("pid")).pop()?.parse().ok();
+    until("a repeat hangs", || hook_pid().is_some()).await;
+    let name = server_name();
+    let (stopped, ()) = tokio::join!(supervisor.stop(&name, TOKEN, StopMode::InTime { grace: 10 * WAIT_MAX }), async {
+        until("the stop kills the hook", || !is_alive(hook_pid().unwrap())).await;
+        assert!(is_alive(pid));
+        std::fs::write(fixture.path().join("exit"), "").unwrap();
+    });
+    stopped.unwrap();
+    let steps = lines(&steps);
+    let [.., failed, hung, last] = &steps[..] else { panic!("{steps:?}") };
+    assert!(failed != hung && last == "address_del", "{steps:?}");
+    assert_eq!(warning(), None);
+}
+
+#[tokio::test]
 async fn failed_start_is_rolled_back_and_reports_the_cause() {
     if !is_root() {
         left_out!("mounts need root");

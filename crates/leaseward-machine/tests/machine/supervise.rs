@@ -141,9 +141,9 @@ async fn spec_change_that_needs_no_restart_applies_at_once() {
     spec.start_timeout_ms = 50;
     spec.check = Some(failing);
     let other = ServerSpec { command: vec!["true".to_owned()], ..spec.clone() };
-    supervisor.revise(&server_name(), TOKEN, other).await.unwrap();
+    supervisor.revise(&server_name(), TOKEN, other, None).await.unwrap();
     assert_eq!(supervisor.status().await.unwrap()[0].pid, Some(started.pid), "the server was restarted");
-    supervisor.revise(&server_name(), TOKEN, spec).await.unwrap();
+    supervisor.revise(&server_name(), TOKEN, spec, None).await.unwrap();
     assert_eq!(event_summaries(&mut events, "unhealthy").await, ["0: unhealthy"]);
     timeout(WAIT_MAX, supervisor.stop(&server_name(), TOKEN, StopMode::Force))
         .await

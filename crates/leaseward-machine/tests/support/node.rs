@@ -53,7 +53,14 @@ pub(crate) fn shell(script: &str) -> ServerSpec {
 }
 
 pub(crate) fn order(spec: ServerSpec) -> StartOrder {
-    StartOrder { server: server_name(), spec, token: TOKEN, deadline: later(), clients: Vec::new() }
+    StartOrder {
+        server: server_name(),
+        spec,
+        token: TOKEN,
+        deadline: later(),
+        clients: Vec::new(),
+        is_rolled_back: false,
+    }
 }
 
 pub(crate) async fn supervise(fixture: &Fixture) -> (Supervisor, Vec<Adopted>, Receiver<SupervisorEvent>) {

@@ -85,6 +85,7 @@ pub(crate) fn rpc_responses() -> Vec<RpcResponse> {
                 labels: None,
             },
         )]),
+        ..MachineView::default()
     };
     let status = NodeStatus {
         node: 1,

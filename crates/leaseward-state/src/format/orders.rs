@@ -11,6 +11,7 @@ use crate::doc::Doc;
 use crate::extension::Extension;
 use crate::format::server_extension::ServerExtension;
 use crate::format::withheld::OrderedSpec;
+use crate::server::AddressOrders;
 use crate::state::State;
 use crate::timer::spec::TimerExtension;
 
@@ -18,6 +19,11 @@ use crate::timer::spec::TimerExtension;
 pub trait Orders {
     /// Returns its specs.
     fn specs(&mut self) -> Vec<OrderedSpec<'_>>;
+
+    /// Returns its orders about addresses, if it is of a kind that has any.
+    fn addresses(&mut self) -> Option<&mut AddressOrders> {
+        None
+    }
 
     /// Returns whether the node withheld a spec. That node then serves the same poll as a document.
     fn has_withheld(&mut self) -> bool {
@@ -31,6 +37,9 @@ pub struct Extended<T> {
     orders: T,
     /// By the position in [`Orders::specs`].
     extensions: BTreeMap<usize, Doc<Extension>>,
+    /// An agent of an earlier release ignores these.
+    #[serde(default, skip_serializing_if = "crate::doc::is_default")]
+    addresses: AddressOrders,
 }
 
 impl<T: Orders> Extended<T> {
@@ -51,7 +60,8 @@ impl<T: Orders> Extended<T> {
         };
         let per_spec = orders.specs().into_iter().map(find).enumerate();
         let extensions = per_spec.filter_map(|(index, added)| Some((index, Doc::new(&added?)))).collect();
-        Self { orders, extensions }
+        let addresses = orders.addresses().map(std::mem::take).unwrap_or_default();
+        Self { orders, extensions, addresses }
     }
 
     /// Returns the orders for a released request, which cannot carry extensions.
@@ -75,6 +85,9 @@ impl<T: Orders> Extended<T> {
                 // Agents read no setting of the other extensions from these orders.
                 _ => {}
             }
+        }
+        if let Some(addresses) = self.orders.addresses() {
+            *addresses = self.addresses;
         }
         self.orders
     }

@@ -18,6 +18,7 @@ use crate::name::{MachineName, SetName};
 use crate::notify::problem::Problem;
 use crate::order::{Action, Order};
 use crate::poll::{Poll, Respond, Topic};
+use crate::server::AddressOrders;
 use crate::state::State;
 use crate::token::Revision;
 
@@ -30,6 +31,9 @@ pub struct MachineView {
     pub orders: Vec<Order>,
     /// Its config sets.
     pub sets: BTreeMap<SetName, SetOrder>,
+    /// The released layout has no room for these, so [`Extended`] carries them.
+    #[serde(skip)]
+    pub addresses: AddressOrders,
 }
 
 /// The desired state of one config set on a machine.
@@ -101,10 +105,8 @@ impl Respond for MachinePoll {
             labels: state.labels_for_member(machine, wanted.spec),
         };
         let sets = state.wanted_sets(machine).map(|(name, wanted)| (name.clone(), order(wanted))).collect();
-        Extended::new(
-            state,
-            MachineView { revision: view_revision(state, machine), orders: state.orders(machine), sets },
-        )
+        let (orders, addresses) = (state.orders(machine), state.address_orders(machine));
+        Extended::new(state, MachineView { revision: view_revision(state, machine), orders, sets, addresses })
     }
 }
 
@@ -120,6 +122,10 @@ impl Orders for MachineView {
             Action::Stop { .. } | Action::Kill => None,
         });
         servers.chain(self.sets.iter_mut().map(|(name, order)| OrderedSpec::Set(name, &mut order.spec))).collect()
+    }
+
+    fn addresses(&mut self) -> Option<&mut AddressOrders> {
+        Some(&mut self.addresses)
     }
 }
 

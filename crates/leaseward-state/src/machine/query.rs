@@ -103,10 +103,13 @@ impl State {
         faults.reduce(|all, next| format!("{all}, and {next}"))
     }
 
-    /// Returns the worst fault that affects a server's addresses on a machine.
+    /// Returns the worst fault that affects a server's addresses on a machine. An address that the running server has
+    /// yet to get does not count, because a move would interrupt those that work.
     #[must_use]
     pub fn link_fault(&self, machine: &MachineName, spec: &ServerSpec) -> Option<FaultyLink<'_>> {
-        self.machines.networks.get(machine)?.1.faults_of(spec).max_by_key(|link| link.fault.severity())
+        let (_, report) = self.machines.networks.get(machine)?;
+        report.faults_of(spec).next()?;
+        report.faults_of(&self.without_unclaimed(machine, spec)).max_by_key(|link| link.fault.severity())
     }
 
     /// Returns, by interface, the faults in a machine's report that affect a server which may run there.

@@ -2,6 +2,7 @@
 //!
 //! An operator's command goes to `instances.rs` for a per-machine server, and to `control.rs` for any other.
 
+mod addresses;
 pub(crate) mod assign;
 pub(crate) mod companions;
 mod control;

@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::ServerStatus;
+use super::{FloatingAddress, ServerStatus};
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Document, document};
 use crate::failure::Failure;
-use crate::feature::{HELD_MOUNTS, PROBLEMS, PROOFS, RETRIES, SHARED_HOSTS};
+use crate::feature::{ADDRESS_CHANGES, HELD_MOUNTS, PROBLEMS, PROOFS, RETRIES, SHARED_HOSTS};
 use crate::name::{MachineName, ServerName};
 use crate::session::BootId;
 use crate::token::{FencingToken, SessionId, Term};
@@ -29,6 +29,8 @@ document! {
         pub(super) stuck: Option<(BootId, ServerStatus)> = since PROOFS,
         /// Why the fence hook last failed against its latest instance.
         pub(super) fence_error: Option<Failure> = since PROOFS,
+        /// Set once its latest instance changes addresses in place: those that it may have yet to claim or to release.
+        pub(super) unconfirmed_addresses: Option<Vec<FloatingAddress>> = since ADDRESS_CHANGES,
     }
 }
 
@@ -99,6 +101,19 @@ pub enum ServerCommand {
         /// The term of the leader that ran the hook.
         term: Term,
     },
+    /// Reports that a running instance holds no address beyond those of a version of its spec.
+    ConfirmAddresses {
+        /// The server's machine.
+        machine: MachineName,
+        /// The server.
+        server: ServerName,
+        /// The token of the instance.
+        token: FencingToken,
+        /// The version of the spec.
+        version: u64,
+        /// The addresses of that version that the instance lacks.
+        unclaimed: Vec<FloatingAddress>,
+    },
 }
 
 /// An agent's report that an instance is dead and torn down, except for mounts that it cannot release.
@@ -127,6 +142,7 @@ impl Document for ServerCommand {
             Self::HoldMounts(_) => HELD_MOUNTS,
             Self::HoldVolume(_) | Self::CheckDisks { .. } => crate::feature::PROOFS,
             Self::FenceFailed { .. } => PROOFS,
+            Self::ConfirmAddresses { .. } => ADDRESS_CHANGES,
         }
     }
 }
@@ -139,6 +155,7 @@ impl ServerCommand {
             Self::HoldMounts(report) | Self::HoldVolume(report) => {
                 Proposer::Agent(Some(&report.machine)).command("hold_mounts")
             }
+            Self::ConfirmAddresses { machine, .. } => Proposer::Agent(Some(machine)).command("confirm_addresses"),
             Self::CheckDisks { term, .. } => Proposer::Leader(*term).command("check_disks"),
             Self::DeclareFailed { term, .. } => Proposer::Leader(*term).command("declare_failed"),
             Self::Recover { term, .. } => Proposer::Leader(*term).command("recover_server"),

@@ -176,6 +176,25 @@ impl ServerSpec {
     /// Returns whether a process started for `self` is also the right one for `other`.
     #[must_use]
     pub fn runs_alike(&self, other: &Self) -> bool {
+        self.addresses == other.addresses && self.runs_alike_but_for_addresses(other)
+    }
+
+    /// Returns whether an agent can turn an instance of `self` into one of `other` by adding and removing addresses.
+    /// A hook handles all addresses together, and the first and the last address change the instance's setup.
+    #[must_use]
+    pub fn changes_only_addresses(&self, other: &Self) -> bool {
+        let is_built_in = |spec: &Self| !spec.addresses.is_empty() && !spec.has_address_hook();
+        let are_built_in = is_built_in(self) && is_built_in(other);
+        are_built_in && self.addresses != other.addresses && self.runs_alike_but_for_addresses(other)
+    }
+
+    /// Returns whether a hook adds or removes the addresses.
+    #[must_use]
+    pub fn has_address_hook(&self) -> bool {
+        self.hooks.contains_key(&HookStep::AddressAdd) || self.hooks.contains_key(&HookStep::AddressDel)
+    }
+
+    fn runs_alike_but_for_addresses(&self, other: &Self) -> bool {
         self.command == other.command
             && self.stop_command == other.stop_command
             && self.environment == other.environment
@@ -184,7 +203,6 @@ impl ServerSpec {
             && self.env_file == other.env_file
             && self.directory == other.directory
             && self.user == other.user
-            && self.addresses == other.addresses
             && self.mounts == other.mounts
             && self.limits == other.limits
     }

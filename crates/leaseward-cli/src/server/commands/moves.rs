@@ -33,6 +33,21 @@ pub(super) async fn announce(
     servers
 }
 
+/// Returns whether `new` changes only addresses, and the server gets them without a restart. That depends on its agent.
+pub(super) async fn changes_addresses_in_place(
+    session: &Session,
+    route: &Route,
+    old: Option<&Server>,
+    new: &ServerFile,
+) -> bool {
+    let Some(old) = old.filter(|_| !session.api.is_dry_run()) else { return false };
+    if !matches!((old.spec.to_spec(), new.to_spec()), (Ok(old), Ok(new)) if old.changes_only_addresses(&new)) {
+        return false;
+    }
+    let prediction = session.api.call_dry_run(Method::PUT, route, Some(new), &[]).await;
+    prediction.is_ok_and(|prediction| prediction.servers.iter().all(|planned| planned.server != old.name))
+}
+
 /// A prediction runs the planner many times, so it is requested only for changes that affect placement.
 fn affects_placement(old: Option<&ServerFile>, new: &ServerFile) -> bool {
     let rules = |file: &ServerFile| {

@@ -13,10 +13,10 @@ use tracing::warn;
 
 use crate::machine::reporter::Problems;
 
-/// Watches the machine's links, and its leftover resources, until cancelled.
+/// Watches the machine's links, and the warnings about its servers' resources, until cancelled.
 pub(crate) async fn monitor(
     addresses: Addresses,
-    mut leftovers: watch::Receiver<BTreeMap<PathBuf, String>>,
+    mut warnings: watch::Receiver<BTreeMap<PathBuf, String>>,
     gateways: BTreeMap<String, IpAddr>,
     publish: watch::Sender<Option<NetworkReport>>,
 ) {
@@ -32,15 +32,15 @@ pub(crate) async fn monitor(
         loop {
             tokio::select! {
                 Ok(()) = links.changed() => {}
-                Ok(()) = leftovers.changed() => {}
+                Ok(()) = warnings.changed() => {}
                 else => return,
             }
 
             // Nothing is published before the links are known, because an empty report means that they are healthy.
             let Some(mut report) = links.borrow().clone() else { continue };
             let truncate = |text: &String| text[..text.floor_char_boundary(NETWORK_TEXT_BYTES_MAX)].to_owned();
-            // Leftovers come first, so the limit drops the alerts of links before them.
-            report.alerts.splice(..0, leftovers.borrow().values().map(truncate));
+            // Warnings come first, so the limit drops the alerts of links before them.
+            report.alerts.splice(..0, warnings.borrow().values().map(truncate));
             report.alerts.truncate(NETWORK_ENTRIES_MAX);
             publish.send_replace(Some(report));
         }

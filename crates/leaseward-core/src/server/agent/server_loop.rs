@@ -261,8 +261,8 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
                 let outcome = supervisor.stop(&server, token, mode).await;
                 Some(Input::Stopped { server, token, outcome })
             }),
-            Step::Revise(server, token, spec) => self.steps.spawn(async move {
-                supervisor.revise(&server, token, *spec).await;
+            Step::Revise(server, token, spec, address_version) => self.steps.spawn(async move {
+                supervisor.revise(&server, token, *spec, address_version).await;
                 None
             }),
             Step::Pause(servers) => self.steps.spawn(async move {

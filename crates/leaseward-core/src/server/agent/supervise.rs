@@ -49,7 +49,13 @@ pub trait Supervise: Clone + Send + Sync + 'static {
         successor: Option<FencingToken>,
     ) -> impl Future<Output = ()> + Send;
 
-    fn revise(&self, server: &ServerName, token: FencingToken, spec: ServerSpec) -> impl Future<Output = ()> + Send;
+    fn revise(
+        &self,
+        server: &ServerName,
+        token: FencingToken,
+        spec: ServerSpec,
+        address_version: Option<u64>,
+    ) -> impl Future<Output = ()> + Send;
 
     fn is_held_volume(&self, _server: &ServerName) -> bool {
         false
@@ -155,8 +161,8 @@ impl Supervise for Supervisor {
         self.pass_mounts(server, token, successor).await;
     }
 
-    async fn revise(&self, server: &ServerName, token: FencingToken, spec: ServerSpec) {
-        self.revise(server, token, spec).await.ok();
+    async fn revise(&self, server: &ServerName, token: FencingToken, spec: ServerSpec, address_version: Option<u64>) {
+        self.revise(server, token, spec, address_version).await.ok();
     }
 
     async fn stop_before_deadlines(&self, lead: Duration) {

@@ -94,6 +94,7 @@ async fn host(
             token: TOKEN,
             deadline: BootInstant::now() + first_ttl,
             clients: Vec::new(),
+            is_rolled_back: false,
         };
         supervisor.start(order).await.map_err(|e| e.to_string())?;
     }

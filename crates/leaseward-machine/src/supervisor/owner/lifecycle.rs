@@ -16,7 +16,7 @@ use leaseward_state::token::FencingToken;
 use tracing::{debug, error, info, warn};
 
 use super::Owner;
-use super::setup::{is_permanent_here, refusal};
+use super::setup::refusal;
 use crate::error::Error;
 use crate::files::{
     CauseRecord, Files, {self},
@@ -60,6 +60,7 @@ impl Owner {
             Notice::TeardownDone(outcome, obstacle) => self.teardown_done(server, outcome, obstacle),
             Notice::TeardownDue => self.start_teardown(server),
             Notice::Checked(check_result, verdict) => self.checked(server, check_result, verdict),
+            Notice::AddressesKept { round, was_ready, kept } => self.addresses_kept(server, round, was_ready, kept),
             Notice::MountsRestored => self.start_checks(server),
             Notice::MainProcess(main) => self.record_main_process(server, main),
             Notice::Downtime(new) => self.record_downtime(server, new),
@@ -118,6 +119,7 @@ impl Owner {
         self.start_checks(server);
         self.watch_mounts(server);
         self.watch_downtime(server);
+        self.keep_addresses(server);
 
         // A stop that arrived during the launch takes effect now.
         if let Some(mode) = stop {
@@ -188,9 +190,18 @@ impl Owner {
     }
 
     /// Applies a new spec to a server, unless the change needs a restart.
-    pub(super) fn revise(&mut self, server: &ServerName, token: FencingToken, spec: ServerSpec) {
+    pub(super) fn revise(
+        &mut self,
+        server: &ServerName,
+        token: FencingToken,
+        spec: ServerSpec,
+        address_version: Option<u64>,
+    ) {
         let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.token == token) else { return };
-        if matches!(entry.state, State::Over(_)) || !entry.spec.runs_alike(&spec) || check(&spec).is_err() {
+        let fits =
+            entry.spec.runs_alike(&spec) || address_version.is_some() && entry.spec.changes_only_addresses(&spec);
+        let is_overtaken = address_version.is_some() && address_version < entry.upkeep.version;
+        if matches!(entry.state, State::Over(_)) || !fits || is_overtaken || check(&spec).is_err() {
             return;
         }
         info!(%server, %token, "server spec updated without a restart");
@@ -213,6 +224,9 @@ impl Owner {
         let before = std::mem::replace(&mut entry.spec, spec);
         if before.check != entry.spec.check || before.kind != entry.spec.kind {
             self.start_checks(server);
+        }
+        if let Some(version) = address_version {
+            self.change_addresses(server, version);
         }
     }
 
@@ -294,6 +308,7 @@ impl Owner {
 
     /// Reports an unfenced run that has lost its init without a proof of death. Nothing restarts until there is one.
     fn unproven(&mut self, server: &ServerName) {
+        self.leave_addresses(server);
         let Some(entry) = self.entries.get_mut(server) else { return };
         if let State::Running { checks: Some(checks), .. } = std::mem::replace(&mut entry.state, State::Dying) {
             checks.abort();
@@ -304,6 +319,7 @@ impl Owner {
     }
 
     fn ended(&mut self, server: &ServerName, at: BootInstant, exit: Exit) {
+        self.leave_addresses(server);
         let certificate = self.certificate(server, at, exit);
         let Some(entry) = self.entries.get_mut(server) else {
             return;
@@ -364,7 +380,7 @@ impl Owner {
         let next = match entry.outcome {
             _ if is_paused => Next::GiveUp,
             Some(HookOutcome::TryLater) => Next::Restart(TRY_LATER_PAUSE),
-            Some(outcome) if is_permanent_here(outcome) => Next::GiveUp,
+            Some(outcome) if outcome.is_permanent_here() => Next::GiveUp,
             _ => restart::next(&entry.spec.restart, &mut entry.restarts, now),
         };
 

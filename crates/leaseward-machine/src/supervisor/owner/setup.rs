@@ -305,11 +305,6 @@ pub(super) fn refusal(
     })
 }
 
-/// Returns whether a retry on this machine cannot succeed.
-pub(super) fn is_permanent_here(outcome: HookOutcome) -> bool {
-    matches!(outcome, HookOutcome::WrongHere | HookOutcome::WrongEverywhere | HookOutcome::NeedsFence)
-}
-
 /// Sets up a server's resources, and starts its shim.
 pub(super) async fn launch_in(
     shim_pool: &Arc<ShimPool>,

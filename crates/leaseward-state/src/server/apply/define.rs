@@ -3,7 +3,9 @@
 use super::companions::check_companion;
 use super::group::{check_unreferenced, relations_with, wake_prerequisites};
 use super::validate::{check_addresses, check_preemptible, check_spec, check_standby};
-use super::{delete_server, instances, marks, new_server, rearrange, require_server, restart_server, write_record};
+use super::{
+    addresses, delete_server, instances, marks, new_server, rearrange, require_server, restart_server, write_record,
+};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::extension::resolve_extension;
@@ -65,6 +67,7 @@ pub(crate) fn put_server(
     }
 
     marks::mark_old_survivor(state, name, spec);
+    addresses::mark_changes(state, name, spec);
 
     // A primary's host keeps running with the old spec until its service has moved.
     let must_restart = state.hold_spec(name, spec) || state.needs_reassignment(name, spec);

@@ -56,6 +56,6 @@ pub(super) fn mark_stuck(state: &mut State, name: &ServerName, machine: &Machine
 pub(super) fn clear_instance(state: &mut State, name: &ServerName) {
     edit_marks(state, name, |marks| {
         (marks.is_idle, marks.is_interrupted, marks.has_old_survivor) = (false, false, false);
-        (marks.stuck, marks.fence_error) = (None, None);
+        (marks.stuck, marks.fence_error, marks.unconfirmed_addresses) = (None, None, None);
     });
 }

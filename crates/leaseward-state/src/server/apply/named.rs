@@ -1,5 +1,6 @@
 //! Applies the named commands for servers.
 
+use super::addresses::confirm;
 use super::fence::record_failed_hook;
 use super::held_mounts::hold_mounts;
 use super::marks::mark_interrupted;
@@ -39,6 +40,9 @@ pub(crate) fn apply(state: &mut State, command: &ServerCommand, events: &mut Vec
         ServerCommand::Recover { server, token, .. } => recover(state, server, *token),
         ServerCommand::HoldMounts(report) | ServerCommand::HoldVolume(report) => hold_mounts(state, report, events),
         ServerCommand::CheckDisks { server, machine, .. } => check_disks(state, server, machine),
+        ServerCommand::ConfirmAddresses { machine, server, token, version, unclaimed } => {
+            confirm(state, server, (machine, *token), *version, unclaimed)
+        }
         ServerCommand::FenceFailed { server, token, why, .. } => record_failed_hook(state, server, *token, why, events),
     }
 }

@@ -45,7 +45,16 @@ pub(super) fn check_addresses(state: &State, name: &ServerName, spec: &ServerSpe
             });
         }
     }
-    Ok(())
+
+    state.releasing_server(name, spec).map_or(Ok(()), |(other, address)| {
+        Err(Refusal::InUse {
+            kind: "address".into(),
+            name: address.ip.clone(),
+            why: format!(
+                "server/{other} has not released it yet: try again, or see `leaseward explain server/{other}`"
+            ),
+        })
+    })
 }
 
 /// A standby check needs an agent to run it, and a server that is free to choose its machine.

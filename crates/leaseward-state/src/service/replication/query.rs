@@ -117,7 +117,7 @@ impl State {
     /// Keeps the current spec in the orders of a primary's host, if the new one would restart it. Returns whether it
     /// did; the caller then orders the restart, which waits for a planned move.
     pub(crate) fn hold_spec(&mut self, name: &ServerName, new: &ServerSpec) -> bool {
-        let server = self.server(name).filter(|server| !server.spec.runs_alike(new) && self.held_spec(name).is_none());
+        let server = self.server(name).filter(|_| self.restarts_for(name, new) && self.held_spec(name).is_none());
         let Some((server, assignment)) = server.and_then(|server| Some((server, server.assignment()?))) else {
             return false;
         };

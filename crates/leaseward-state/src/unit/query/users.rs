@@ -196,7 +196,7 @@ impl State {
         let is_volume = |old: &ServerSpec| old.may_be_volume() && mounted_dependent(self, name).is_some();
         let old = self.server(name).filter(|server| self.feature_level() >= PROOFS && server.assignment().is_some());
         old.is_some_and(|old| {
-            !old.spec.runs_alike(spec) && (devices(&old.spec) != devices(spec) || is_volume(&old.spec))
+            self.restarts_for(name, spec) && (devices(&old.spec) != devices(spec) || is_volume(&old.spec))
         })
     }
 

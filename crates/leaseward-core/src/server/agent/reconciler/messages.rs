@@ -124,8 +124,8 @@ pub(crate) enum Step {
         /// Whether the token is retired first.
         retires: bool,
     },
-    /// Applies a change of the spec that needs no restart.
-    Revise(ServerName, FencingToken, Box<ServerSpec>),
+    /// Applies a change of the spec that needs no restart. With the spec's version, it also changes the addresses.
+    Revise(ServerName, FencingToken, Box<ServerSpec>, Option<u64>),
     /// Replaces the set of paused servers.
     Pause(BTreeSet<ServerName>),
     /// Waits until load balancers and client connections no longer delay a stop.

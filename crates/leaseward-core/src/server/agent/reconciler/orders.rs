@@ -57,7 +57,10 @@ impl Server<'_> {
             (Some(Kill::Confirmed), _) => self.stop(order.token, StopMode::Force, AfterStop::Report),
             (Some(Kill::Announced), _) | (_, Action::Prepare { .. }) => {}
             _ if is_stopping => {}
-            (None, Action::Run { spec, clients, .. }) => self.run(pass, order.token, spec, clients),
+            (None, Action::Run { version, spec, clients, .. }) => {
+                self.run(pass, order.token, spec, clients);
+                self.revise(pass, *version, spec);
+            }
             (None, Action::Stop { .. }) if self.waits_for_drain(pass) => {}
             (None, Action::Stop { grace_ms }) => self.stop(order.token, graceful(*grace_ms), AfterStop::Report),
             (None, Action::Kill) => self.stop(order.token, StopMode::Force, AfterStop::Report),
@@ -94,23 +97,31 @@ impl Server<'_> {
                 let (server, grants) = (self.name.clone(), &pass.facts.grants);
                 let unearned = if SafetyRule::StartGrant.is_disabled() { grants.ttl } else { Duration::ZERO };
                 let deadline = grants.deadline + unearned;
-                let order = StartOrder { server, spec: spec.clone(), token, deadline, clients: clients.to_vec() };
+                let (clients, is_rolled_back) = (clients.to_vec(), pass.view.addresses.rolled_back.contains(&server));
+                let order = StartOrder { server, spec: spec.clone(), token, deadline, clients, is_rolled_back };
                 self.effects.push(Effect::Spawn(Step::Start(Box::new(order))));
                 Phase::Starting(start, Box::new(spec.clone()))
             }
             other => other,
         };
+    }
 
-        if let Phase::Running(instance) = &mut self.record.phase
-            && *instance.spec != *spec
-        {
-            if instance.spec.runs_alike(spec) {
-                *instance.spec = spec.clone();
-                self.effects.push(Effect::Spawn(Step::Revise(self.name.clone(), token, instance.spec.clone())));
-            } else {
-                info!(server = %self.name, "server spec changed; restarting in place");
-                self.stop(token, graceful(spec.stop_grace_ms), AfterStop::Restart);
-            }
+    /// Gives a running instance the ordered spec, with a restart if that needs one.
+    fn revise(&mut self, pass: &Pass<'_>, version: u64, spec: &ServerSpec) {
+        let Phase::Running(instance) = &mut self.record.phase else { return };
+        // An equal spec proves nothing of the addresses: an adopted instance has the spec with which it was started.
+        let version = pass.view.addresses.revised.contains(self.name).then_some(version);
+        if *instance.spec == *spec && instance.address_version == version {
+            return;
+        }
+
+        let (token, may_change_addresses) = (instance.token, version.is_some() && !instance.has_address_hook);
+        if instance.spec.runs_alike(spec) || may_change_addresses && instance.spec.changes_only_addresses(spec) {
+            (*instance.spec, instance.address_version) = (spec.clone(), version);
+            self.effects.push(Effect::Spawn(Step::Revise(self.name.clone(), token, instance.spec.clone(), version)));
+        } else {
+            info!(server = %self.name, "server spec changed; restarting in place");
+            self.stop(token, graceful(spec.stop_grace_ms), AfterStop::Restart);
         }
     }
 

@@ -168,7 +168,13 @@ impl Server<'_> {
     }
 
     pub(super) fn on_event(&mut self, machine: &MachineName, event: ServerEvent) {
-        let SupervisorEvent { token, what: kind, .. } = &event.event;
+        let SupervisorEvent { server, token, what: kind, .. } = &event.event;
+        if let SupervisorEventKind::AddressesChanged { version, unclaimed } = kind.clone() {
+            let (machine, server, token) = (machine.clone(), server.clone(), *token);
+            let confirmation = ServerCommand::ConfirmAddresses { machine, server, token, version, unclaimed };
+            return self.effects.push(Effect::Report(confirmation.into()));
+        }
+
         self.record.failure.stuck =
             matches!(kind, SupervisorEventKind::Stuck { .. } | SupervisorEventKind::NeedsReset { .. })
                 .then_some(*token);

@@ -88,6 +88,10 @@ pub(super) struct Backoff {
 pub(super) struct Instance {
     pub(super) token: FencingToken,
     pub(super) spec: Box<ServerSpec>,
+    /// Whether it was started with an address hook, which it keeps whatever later specs say.
+    pub(super) has_address_hook: bool,
+    /// The latest version whose addresses the supervisor was told to apply.
+    pub(super) address_version: Option<u64>,
     pub(super) drain: Drain,
     /// The client connections that were reported last.
     pub(super) clients: Option<Vec<Connection>>,
@@ -176,7 +180,16 @@ impl Start {
 
 impl Instance {
     pub(super) fn new(token: FencingToken, spec: Box<ServerSpec>) -> Self {
-        Self { token, spec, drain: Drain::NotBegun, clients: None, adoption: None }
+        let has_address_hook = spec.has_address_hook();
+        Self {
+            token,
+            spec,
+            has_address_hook,
+            address_version: None,
+            drain: Drain::NotBegun,
+            clients: None,
+            adoption: None,
+        }
     }
 
     pub(super) fn adopted(server: &Adopted, now: Instant) -> Self {

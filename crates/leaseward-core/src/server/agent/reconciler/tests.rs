@@ -5,7 +5,7 @@ use std::sync::Arc;
 use leaseward_machine::limits::TRY_LATER_PAUSE;
 use leaseward_machine::{BootInstant, Error, HookOutcome, SupervisorEvent, SupervisorEventKind};
 use leaseward_state::Generation;
-use leaseward_state::server::{Certificate, Exit, HookStep};
+use leaseward_state::server::{AddressOrders, Announce, Certificate, Exit, FloatingAddress, Hook, HookStep};
 
 use super::*;
 use crate::server::agent::RETRY_AFTER;
@@ -235,6 +235,54 @@ fn new_spec_is_applied_in_place_and_only_the_new_run_can_fail() {
     assert_eq!(agent.event(7, exited(7)), ["Failed 7"]);
     assert_eq!(agent.started(Ok(())), NOTHING);
     assert!(!agent.reconciler.has_instances());
+}
+
+fn with_addresses(ips: &[&str]) -> ServerSpec {
+    let announce = Announce::BeforeStart;
+    let address = |ip: &&str| FloatingAddress {
+        ip: (*ip).into(),
+        interface: None,
+        announce,
+        tickle: false,
+        network_fence: false,
+    };
+    ServerSpec { addresses: ips.iter().map(address).collect(), ..spec() }
+}
+
+#[test]
+fn addresses_change_in_place_if_the_cluster_expects_that_and_no_hook_has_added_them() {
+    let (one, two) = (with_addresses(&["10.0.0.1"]), with_addresses(&["10.0.0.1", "10.0.0.2"]));
+    let hooks = [(HookStep::AddressAdd, Hook::new(vec!["add".into()], 1))].into();
+    let hooked = ServerSpec { hooks, ..one.clone() };
+    let order = |agent: &mut Agent, version, spec: &ServerSpec, is_revised: bool| {
+        let action = Action::Run { version, spec: Box::new(spec.clone()), paused: false, clients: Vec::new() };
+        let addresses =
+            AddressOrders { revised: is_revised.then(web).into_iter().collect(), ..AddressOrders::default() };
+        let orders = vec![Order { server: web(), token: token(7), action }];
+        agent.input(Input::View(MachineView { revision: Revision(20), orders, addresses, ..MachineView::default() }))
+    };
+    let adopting = |spec: &ServerSpec| {
+        let spec = spec.clone();
+        Agent::adopting(&[Adopted {
+            server: web(),
+            token: token(7),
+            pid: 1,
+            deadline: BootInstant(1),
+            attempt: 0,
+            spec,
+        }])
+    };
+    assert_eq!(order(&mut adopting(&one), 2, &two, false), ["Graceful 7 to restart"]);
+
+    // An earlier agent may have changed the addresses, so even an equal spec is applied.
+    let mut agent = adopting(&one);
+    assert_eq!([order(&mut agent, 3, &one, true), agent.pass()].concat(), ["Revise"]);
+    assert_eq!(order(&mut agent, 4, &two, true), ["Revise"]);
+    assert_eq!(agent.event(7, SupervisorEventKind::AddressesChanged { version: 4, unclaimed: Vec::new() }), ["Report"]);
+
+    let mut agent = adopting(&hooked);
+    assert_eq!(order(&mut agent, 2, &one, false), ["Revise"]);
+    assert_eq!(order(&mut agent, 3, &two, true), ["Graceful 7 to restart"]);
 }
 
 #[test]
