@@ -1,5 +1,5 @@
 //! The operating-system jobs that several crates need: replacing a file, caching DNS, trusting certificates, backing
-//! off, starting a task, running a command, addressing and measuring a socket, and parsing the tables of `/proc`.
+//! off, starting a task, running a command, addressing and measuring a socket, and reading the kernel's tables.
 //!
 //! This crate knows nothing about leases or clusters. Callers pass in their own limits.
 //!
@@ -10,7 +10,9 @@ mod backoff;
 mod command;
 mod dns;
 mod file;
+pub mod netlink;
 pub mod proc;
+mod sock_diag;
 mod socket;
 mod task;
 mod tcp;
@@ -24,6 +26,7 @@ pub use command::{
 };
 pub use dns::{CachedName, format_addresses, parse_addresses};
 pub use file::{Durability, Replacement};
+pub use sock_diag::{find_tcp_socket, visit_tcp_sockets};
 pub use socket::SocketPath;
 pub use task::{Blocking, TaskSet, spawn, spawn_blocking, spawn_on};
 pub use tcp::{SendState, limit_unsent};

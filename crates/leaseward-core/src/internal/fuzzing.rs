@@ -1,7 +1,7 @@
 //! Entry points for the fuzz targets. Each returns whether a parser accepted the input, and panics only on a bug.
 
 use crate::limits::LOGIN_OUTPUT_BYTES_MAX;
-use crate::machine::readiness::{parse_http_probe, sessions};
+use crate::machine::readiness::parse_http_probe;
 use crate::remote::control::request::{ResponseParser, state};
 use crate::remote::frame::{Decoder, Frame, ProtocolError};
 use crate::remote::mux;
@@ -47,9 +47,7 @@ pub fn control_response(bytes: &[u8]) -> bool {
     true
 }
 
-/// Parses a load balancer's request line, and counts the connections to ports 80 and 8080 in a TCP table.
+/// Parses a load balancer's request line.
 pub fn readiness_text(text: &str) -> bool {
-    let open = sessions::open_in(text, &[80, 8080]);
-    assert_eq!(open, sessions::open_in(text, &[80]) + sessions::open_in(text, &[8080]), "a connection has one port");
-    text.lines().next().and_then(parse_http_probe).is_some() || open > 0
+    text.lines().next().and_then(parse_http_probe).is_some()
 }

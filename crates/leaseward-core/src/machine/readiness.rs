@@ -12,7 +12,6 @@
 
 mod agent_check;
 mod checkers;
-pub(crate) mod sessions;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,6 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use leaseward_os::proc::TcpSocket;
+use leaseward_os::visit_tcp_sockets;
 use leaseward_os::{spawn, spawn_blocking};
 use leaseward_raft::runtime::background::may_block;
 use leaseward_state::{MachineName, SetName};
@@ -32,7 +33,6 @@ use tracing::{debug, info, warn};
 
 use self::agent_check::AgentCheck;
 use self::checkers::{Checker, Checkers};
-use self::sessions::sessions;
 use crate::client::Client;
 use crate::limits::{CHECKS_AT_ONCE, CONNECTIONS_POLL_INTERVAL, DRAINED_WITHIN};
 
@@ -441,15 +441,14 @@ impl Readiness {
     async fn wait_for_connections(&self) {
         // The reply, and a request that was forwarded just before it, may still be in flight.
         sleep(IN_FLIGHT_FOR).await;
-        while self.open_sessions().await > 0 {
-            sleep(CONNECTIONS_POLL_INTERVAL).await;
+        loop {
+            let (ports, began) = (self.ports.clone(), Instant::now());
+            if spawn_blocking(move || sessions(&ports)).await.unwrap_or(0) == 0 {
+                return;
+            }
+            // A busy host has many sockets to list.
+            sleep(CONNECTIONS_POLL_INTERVAL.max(began.elapsed() * 4)).await;
         }
-    }
-
-    /// The kernel can take seconds to list the connections of a busy host.
-    async fn open_sessions(&self) -> usize {
-        let ports = self.ports.clone();
-        spawn_blocking(move || sessions(&ports)).await.unwrap_or(0)
     }
 
     /// Returns whether a drain for this set would stop any traffic. Some load balancers probe only one set.
@@ -532,6 +531,16 @@ fn read_sets(path: &Path) -> Option<BTreeSet<SetName>> {
 pub(crate) fn parse_http_probe(line: &str) -> Option<(bool, Option<&str>)> {
     let path = line.split(' ').nth(1).filter(|_| METHODS.iter().any(|method| line.starts_with(method)))?;
     Some((path == "/readyz" || path.starts_with("/readyz?set="), path.split_once("?set=").map(|(_, set)| set)))
+}
+
+/// Returns for how many connections to these ports of this machine a client may be waiting for a response.
+fn sessions(ports: &[u16]) -> usize {
+    let mut open = 0;
+    // A client that has closed its side may still wait for a response.
+    visit_tcp_sockets(&[TcpSocket::ESTABLISHED, TcpSocket::CLOSE_WAIT], |socket| {
+        open += usize::from(ports.contains(&socket.local.port()));
+    });
+    open
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 /// the second, which a kernel without IPv6 lacks.
 pub const TCP_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
-/// One line of a TCP table. An IPv4 address that is mapped to IPv6 is given as IPv4.
+/// One TCP socket. An IPv4 address that is mapped to IPv6 is given as IPv4.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TcpSocket {
     /// This machine's end.

@@ -7,9 +7,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 
+use leaseward_os::find_tcp_socket;
 use leaseward_os::proc::{TCP_TABLES, tcp_sockets};
 use leaseward_state::audit::Principal;
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 use tokio::net::TcpStream;
 
 /// Where an accepted connection comes from. The default is an unknown origin.
@@ -81,52 +81,10 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Looks up one socket, as described in sock_diag(7).
 fn owner_by_netlink(client: SocketAddr, server: SocketAddr) -> io::Result<Option<u32>> {
-    const SOCK_DIAG_BY_FAMILY: u16 = 20;
-    const NLM_F_REQUEST: u16 = 1;
-    const IPPROTO_TCP: u8 = 6;
-    // Offsets in the response.
-    const UID_OFFSET: usize = 80;
-    const INODE_OFFSET: usize = 84;
-
-    let octets = |address: SocketAddr| match address.ip() {
-        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
-        IpAddr::V6(ip) => ip.octets(),
-    };
-    let family = if client.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let ports = [client.port().to_be_bytes(), server.port().to_be_bytes()].concat();
-    let request: [&[u8]; _] = [
-        // nlmsghdr: length, type, flags, sequence and port.
-        &72_u32.to_ne_bytes(),
-        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
-        &NLM_F_REQUEST.to_ne_bytes(),
-        &[0; 8],
-        // inet_diag_req_v2: no extensions, every state.
-        &[family.as_raw() as u8, IPPROTO_TCP, 0, 0],
-        &[0xff; 4],
-        // inet_diag_sockid: any interface, no cookie.
-        &ports,
-        &octets(client),
-        &octets(server),
-        &[0; 4],
-        &[0xff; 8],
-    ];
-
-    let socket =
-        socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
-    send(&socket, &request.concat(), SendFlags::empty())?;
-    // nlmsghdr and inet_diag_msg. The kernel has responded when `send` returns.
-    let mut response = [0_u8; 88];
-    recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
-    if response[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
-        return Err(io::ErrorKind::NotFound.into());
-    }
-
-    let read_u32 = |at: usize| u32::from_ne_bytes(response[at..at + 4].try_into().expect("four bytes"));
-    let (user, inode) = (read_u32(UID_OFFSET), read_u32(INODE_OFFSET));
+    let socket = find_tcp_socket(client, server)?;
     // Without a connected socket, the kernel responds with a listener on the client's port, if there is one.
-    Ok((inode != 0 && response[20..24] == ports).then_some(user))
+    Ok(socket.owner.filter(|_| socket.remote.port() == server.port()))
 }
 
 fn owner_by_proc(client: SocketAddr, server: SocketAddr) -> Option<u32> {
