@@ -150,6 +150,8 @@ pub(crate) enum Profile {
     Default,
     /// For machines next to each other.
     Fast,
+    /// For machines next to each other that never stall.
+    Fastest,
     /// For links that often stall for seconds.
     Wan,
 }
@@ -436,6 +438,7 @@ impl Profile {
         match self {
             Self::Default => Timing::default(),
             Self::Fast => Timing::fast(),
+            Self::Fastest => Timing::fastest(),
             Self::Wan => Timing::wan(),
         }
     }

@@ -37,6 +37,16 @@ impl Default for Timing {
 }
 
 impl Timing {
+    /// For adjacent machines that never stall, whose sessions have a TTL of 300 ms.
+    #[must_use]
+    pub fn fastest() -> Self {
+        Self {
+            heartbeat: Duration::from_millis(15),
+            election_min: Duration::from_millis(60),
+            election_max: Duration::from_millis(120),
+        }
+    }
+
     /// For adjacent machines with fast disks.
     #[must_use]
     pub fn fast() -> Self {

@@ -14,10 +14,10 @@ use crate::failover::{Testbed, TrialConfig, progress, skipped};
 use crate::figures::{millis, percentile, ratio};
 
 /// The shortest `timing.lease_ttl` that `status` accepts. `LEASEWARD_SHORTEST_TTL` overrides it.
-const TTL: &str = "1s";
+const TTL: &str = "300ms";
 
 /// The `timing.profile` that this TTL needs. `LEASEWARD_SHORTEST_PROFILE` overrides it.
-const PROFILE: &str = "fast";
+const PROFILE: &str = "fastest";
 
 /// keepalived's interval between two advertisements, in seconds.
 const ADVERT_INT: &str = "0.1";

@@ -17,6 +17,9 @@ use crate::survey::{Survey, SurveyedNode};
 /// An election's duration is rounded down to this, so that the noise of a LAN's round trip changes nothing.
 const ELECTION_STEP_MS: u64 = 100;
 
+/// The step for an election that is shorter than that of the `fast` profile.
+const SHORT_ELECTION_STEP_MS: u64 = 20;
+
 pub(super) fn find(survey: &Survey, state: &State) -> Vec<Problem> {
     unspread_votes(survey, state).into_iter().chain(short_ttl(survey, state)).collect()
 }
@@ -104,7 +107,8 @@ fn time_to_renew(ttl: Duration, has_control_script: bool) -> Duration {
 fn short_ttl(survey: &Survey, state: &State) -> Option<Problem> {
     let voters: Vec<_> = survey.nodes.iter().filter(|node| node.votes).collect();
     let election_ms = voters.iter().filter_map(|node| node.response.health.election_ms).max()?;
-    let election = Duration::from_millis(election_ms - election_ms % ELECTION_STEP_MS);
+    let step_ms = if election_ms < 4 * ELECTION_STEP_MS { SHORT_ELECTION_STEP_MS } else { ELECTION_STEP_MS };
+    let election = Duration::from_millis(election_ms - election_ms % step_ms);
 
     let too_short = state.machines().filter(|_| voters.len() >= 3).filter_map(|(name, machine)| {
         let ttl = Duration::from_millis(state.session(machine.session?)?.ttl_ms);
