@@ -123,6 +123,30 @@ async fn address_follows_its_service_and_takes_it_off_a_failed_link() {
 }
 
 #[tokio::test]
+async fn address_and_its_routes_leave_a_silent_port_and_end_without_the_agent() {
+    let Some(mut hosts) = hosts(&[]).await else { return };
+    let route = |to: &str, via: &str| format!("[[routes]]\nto = '{to}'\nvia = '{via}'\ntable = 7\n");
+    apply(&hosts, &[FLOATING], &(route("default", "10.78.0.4") + &route("10.1.0.0/16", "203.0.113.1")));
+    until_served_by(&hosts, FLOATING, "h1").await;
+    shows(&hosts, "status", "cannot add the route to 10.1.0.0/16 via 203.0.113.1").await;
+    apply(&hosts, &[FLOATING], &route("default", "10.78.0.4"));
+    hosts.until("the problem is gone", async |hosts| hosts.cli(&["status"]).status.success()).await;
+
+    let has_route = |hosts: &Hosts, host| {
+        let shown = hosts.network().command(host, Path::new("sh")).args(["-c", "ip route show table all"]).output();
+        String::from_utf8_lossy(&shown.expect("ip runs").stdout).contains("default via 10.78.0.4")
+    };
+    assert!(has_route(&hosts, "h1"));
+    hosts.network().set_service_port("h1", "nomaster");
+    until_served_by(&hosts, FLOATING, "h2").await;
+    shows(&hosts, "status", "any neighbour").await;
+    assert!(has_route(&hosts, "h2") && !has_route(&hosts, "h1"));
+
+    hosts.kill_agent(1);
+    hosts.until("the route ends with the lease", async |hosts| !has_route(hosts, "h2")).await;
+}
+
+#[tokio::test]
 async fn gateway_probe_notices_a_dead_path_behind_a_live_carrier() {
     let Some(mut hosts) = hosts(&[]).await else { return };
     apply(&hosts, &[FLOATING], "");

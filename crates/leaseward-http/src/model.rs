@@ -75,6 +75,7 @@ pub use crate::server::model::{
     ServerPhase, Wanted,
 };
 pub use crate::server::spec::resources::{AnnounceFile, HookFile, LimitsFile, MountFile, VipFile};
+pub use crate::server::spec::routes::RouteFile;
 pub use crate::server::spec::{CheckFile, CheckKind, ManagerFile, RestartFile, ServerFile};
 pub use crate::service::model::{ReplicaPhase, Service, ServiceFailure, ServiceList, ServicePhase, ServiceReplica};
 pub use crate::service::spec::{ServiceCheckFile, ServiceFile, ServicePolicy};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use leaseward_machine::BootInstant;
 use leaseward_machine::address::{AddressError, Addresses, connections};
 use leaseward_state::name::ServerName;
-use leaseward_state::server::{Announce, FloatingAddress};
+use leaseward_state::server::{Announce, Connection, FloatingAddress, ServerSpec};
 use leaseward_state::token::FencingToken;
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket, sockopt,
@@ -41,6 +41,20 @@ async fn perform(addresses: &Addresses, words: &[&str]) -> Result<String, Addres
             let (address, token) = (address(ip, flags), FencingToken(7));
             addresses.claim(&name(server), token, &address, until(valid_ms), milliseconds(timeout_ms)).await?;
         }
+        // Each word is an address with its prefix, or a route as JSON.
+        ["settings", server, words @ ..] => {
+            let mut spec = ServerSpec::new(["true"]);
+            for word in words {
+                match word.split_once('/') {
+                    Some((ip, prefix)) => {
+                        spec.addresses.push(address(ip, ""));
+                        spec.prefixes.insert(ip.parse().expect("an address"), prefix.parse().expect("a prefix"));
+                    }
+                    None => spec.routes.push(serde_json::from_str(word).expect("a route")),
+                }
+            }
+            addresses.set_settings(&[(&name(server), &spec)]);
+        }
         ["probe", ip] => addresses.probe(&address(ip, "")).await?,
         ["watch", ip, for_ms] => {
             let address = address(ip, "");
@@ -54,14 +68,17 @@ async fn perform(addresses: &Addresses, words: &[&str]) -> Result<String, Addres
             return Ok(removed.join(" "));
         }
         ["connections", ip] => {
-            let established = connections(ip.parse().expect("an address")).expect("/proc");
-            return Ok(established.iter().map(|(local, peer)| format!("{local} {peer}")).collect::<Vec<_>>().join(" "));
+            let established = connections(&[&[ip.parse().expect("an address")]]).concat();
+            return Ok(established.iter().map(|it| format!("{} {}", it.local, it.peer)).collect::<Vec<_>>().join(" "));
         }
         ["connected", server, endpoints @ ..] => {
             let endpoint = |text: &str| text.parse::<SocketAddr>().expect("a socket address");
             addresses.set_connections(
                 &name(server),
-                endpoints.chunks(2).map(|pair| (endpoint(pair[0]), endpoint(pair[1]))).collect(),
+                endpoints
+                    .chunks(2)
+                    .map(|pair| Connection { local: endpoint(pair[0]), peer: endpoint(pair[1]) })
+                    .collect(),
             );
         }
         other => panic!("unknown lab command {other:?}"),

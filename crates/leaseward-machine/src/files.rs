@@ -33,8 +33,11 @@ use crate::shim::protocol::{Order, Work};
 pub const DURABLE_LINK: &str = "durable";
 
 /// The suffixes of the records that lose their meaning in a reboot.
-pub(crate) const RECORDS: [&str; 10] =
-    ["live", "unfenced", "exit", "around", "hook", "prepare", "standby", "preference", "token", "address"];
+pub(crate) const RECORDS: [&str; 11] =
+    ["live", "unfenced", "exit", "around", "hook", "prepare", "standby", "preference", "token", "address", "routes"];
+
+/// The part of the run directory for the records of addresses and routes.
+pub(crate) const ADDRESSES_DIR: &str = "addresses";
 
 /// The part of the run directory for the jobs of timers. It has a directory for each worker session.
 pub const JOBS_DIR: &str = "timers";

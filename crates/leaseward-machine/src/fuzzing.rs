@@ -8,8 +8,8 @@ use leaseward_state::server::Probe;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::address::frame;
 use crate::address::link::Subnet;
-use crate::address::{frame, netlink};
 use crate::doctor::program::parse_shebang;
 use crate::hook::guard::GuardUpdate;
 use crate::os::{cgroup, env_file, family};
@@ -21,19 +21,20 @@ use crate::supervisor::probe;
 const ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// Parses ARP, neighbour discovery and netlink messages.
+/// Parses ARP and neighbour discovery messages.
 pub fn packets(bytes: &[u8]) -> bool {
     let claims = [frame::arp_claim(bytes), frame::advertised_claim(bytes)];
     for (ip, mac) in claims.into_iter().flatten() {
-        assert!(frame::announcements(mac, ip).iter().all(|sent| frame::holder(sent, ip) == Some(mac)));
+        assert!(frame::announcements(mac, ip, false).iter().all(|sent| frame::holder(sent, ip) == Some(mac)));
     }
     let holders = ADDRESSES.map(|ip| frame::holder(bytes, ip));
-    netlink::parse_ack(bytes).is_ok() || claims.iter().any(Option::is_some) || holders.iter().any(Option::is_some)
+    let heard = frame::heard_in_arp(bytes).or(frame::heard_in_discovery(bytes, ADDRESSES[1]));
+    heard.is_some() || claims.iter().any(Option::is_some) || holders.iter().any(Option::is_some)
 }
 
 /// Returns valid input for [`packets`].
 pub fn packet_seeds() -> Vec<Vec<u8>> {
-    ADDRESSES.into_iter().flat_map(|ip| frame::announcements(frame::Mac([2; 6]), ip)).collect()
+    ADDRESSES.into_iter().flat_map(|ip| frame::announcements(frame::Mac([2; 6]), ip, true)).collect()
 }
 
 /// Parses the kernel's tables of mounts, connections, processes and cgroups.

@@ -195,30 +195,28 @@ pub const ADDRESS_PROBE_WAIT: Duration = Duration::from_millis(30);
 /// Delay before probing a conflicting address again: a twentieth of the kernel's expiry granularity.
 pub const ADDRESS_CONFLICT_PAUSE: Duration = Duration::from_millis(50);
 
-/// When an address is announced, counted from the claim: the first frame may be lost while a switch learns.
-pub const ADDRESS_BURST: [Duration; 5] = [
-    Duration::ZERO,
-    Duration::from_millis(100),
-    Duration::from_millis(300),
-    Duration::from_millis(700),
-    Duration::from_millis(1_500),
-];
+/// The pause after an address's first announcement, which may be lost while a switch learns. Each later one is twice as
+/// long.
+pub(crate) const ADDRESS_PAUSE_FIRST: Duration = Duration::from_millis(100);
 
-/// Interval between later announcements: a switch forgets an idle address after five minutes.
-pub const ADDRESS_REFRESH: Duration = Duration::from_secs(60);
+/// The longest pause between announcements: a switch forgets an idle address after five minutes.
+pub(crate) const ADDRESS_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Announcements that come with tickle ACKs: those of the first 1.5 s.
+pub(crate) const TICKLE_ROUNDS: u32 = 5;
 
 /// How long an unanswered probe lets a claim skip probing. It spans two probe rounds of 90 ms.
 pub const ADDRESS_FREE_FOR: Duration = Duration::from_millis(250);
 
-/// Allowance for passing a lifetime to the kernel, which counts from receipt. Lifetimes are shortened by this much, and
-/// set again if the call took longer.
+/// Allowance for passing a lifetime to the network fence, which counts from receipt. Lifetimes are shortened by this
+/// much, or by a quarter if that is less, and set again if the call took longer.
 pub const ADDRESS_HANDOVER_MAX: Duration = Duration::from_millis(100);
 
 /// How long one run of `nft` may take; it takes some milliseconds.
 pub const NFT_WAIT: Duration = Duration::from_secs(2);
 
-/// Maximum connections that receive a tickle ACK: a quarter of a megabyte of segments.
-pub const TICKLES_MAX: usize = 4096;
+/// Connections of one server that are listed, so that the agent can find the ones that last.
+pub(crate) const CONNECTIONS_LISTED_MAX: usize = 128;
 
 /// Bytes of a frame that a probe reads: ARP and neighbour discovery are far shorter.
 pub const PROBE_FRAME_BYTES_MAX: usize = 1514;

@@ -339,12 +339,6 @@ impl Supervisor {
         &self.addresses
     }
 
-    /// Takes the settings of addresses from the specs of all servers that this machine runs or prepares for.
-    pub fn set_address_settings(&self, specs: &[&ServerSpec]) {
-        self.addresses.set_unprobed(specs.iter().flat_map(|spec| &spec.unprobed).copied().collect());
-        self.addresses.set_prefixes(specs.iter().flat_map(|spec| spec.prefixes.clone()).collect());
-    }
-
     /// Returns the guards of this machine's units.
     #[must_use]
     pub fn unit_guards(&self) -> UnitGuards {

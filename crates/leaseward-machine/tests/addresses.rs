@@ -6,6 +6,8 @@
 
 #[path = "addresses/fence.rs"]
 mod fence;
+#[path = "addresses/gateway.rs"]
+mod gateway;
 #[path = "addresses/net.rs"]
 mod net;
 mod support;

@@ -136,6 +136,9 @@ pub const SAFE_DEFAULTS: u32 = 31;
 /// A running server gains and loses addresses without a restart, and its agent confirms each change.
 pub(crate) const ADDRESS_CHANGES: u32 = 31;
 
+/// Routes follow a server, a link-local address belongs to its interface, and agents test their links.
+pub(crate) const GATEWAYS: u32 = 31;
+
 /// A node holds an idle agent's `MachinePoll` for a minute. This depends on the node's level, not on the cluster's.
 pub const IDLE_MACHINE_POLL: u32 = 31;
 

@@ -92,7 +92,7 @@ pub const CANDIDATES_MAX: usize = 1_000;
 pub const LOSSES_KEPT_MAX: usize = 16;
 
 /// Clients of one server that are recorded, so that the next owner of its addresses can wake them. At 64 bytes each,
-/// that is two kilobytes in an entry that is written at most every few seconds.
+/// that is an entry of two kilobytes.
 pub const CLIENTS_KEPT_MAX: usize = 32;
 
 /// Replies of each lifetime that are kept for late retries; the newest are kept. This covers the two minutes of
@@ -155,6 +155,9 @@ pub const CERTIFICATE_LIFETIME_MS: std::ops::RangeInclusive<u64> = 10_000..=365 
 
 /// How long a join token is kept after its expiry, in milliseconds, so that its use gets a precise error.
 pub const JOIN_TOKEN_KEPT_MS: u64 = 86_400_000;
+
+/// Routes of one server. The agent sends each to the kernel again at every renewal.
+pub(crate) const ROUTES_MAX: usize = 256;
 
 /// Faults, routes or alerts in one network report. Every voter keeps each machine's report in memory.
 pub const NETWORK_ENTRIES_MAX: usize = 256;

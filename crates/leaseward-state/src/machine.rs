@@ -9,6 +9,7 @@ pub(crate) mod disk;
 pub(crate) mod drain;
 pub(crate) mod fence;
 pub(crate) mod host;
+mod links;
 pub(crate) mod poll;
 pub(crate) mod query;
 pub(crate) mod reset;

@@ -30,6 +30,7 @@ use crate::host::{Host, Program};
 use crate::member;
 use crate::mutant::Mutant;
 use crate::supervisor::Supervisor;
+use crate::workload::links::test_link;
 use crate::workload::placement::check_standby;
 use crate::workload::services::Instances;
 use crate::workload::store::StoreHosts;
@@ -272,6 +273,10 @@ impl Agent {
                 views.clone(),
             ));
             helpers.spawn(check_standby(host, checker, self.client.another(), keepalive.session(), views.clone()));
+        }
+        if self.config.workloads.contains(&Workload::Links) {
+            let (host, checker) = (Arc::clone(&self.host), self.checker.clone());
+            helpers.spawn(test_link(host, checker, self.client.another(), keepalive.session(), views.clone()));
         }
         if self.config.workloads.contains(&Workload::Liveness) {
             let (host, checker, session) = (Arc::clone(&self.host), self.checker.clone(), keepalive.session());

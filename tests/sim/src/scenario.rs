@@ -12,6 +12,7 @@ mod fencing;
 mod forwarding;
 mod inputs;
 mod keys;
+mod links;
 mod liveness;
 mod notifications;
 mod pair;

@@ -3,6 +3,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod keys;
+pub(crate) mod links;
 pub(crate) mod liveness;
 pub(crate) mod notifications;
 pub(crate) mod pair;
@@ -38,6 +39,8 @@ pub enum Workload {
     Store,
     /// The servers have priorities, anti-affinity, a standby check and a unit.
     Placement,
+    /// Every agent reports whether its neighbours answer.
+    Links,
     /// Every voter serves transactions, locks and a watcher of the key-value store.
     Keys,
     /// The leader delivers notifications.

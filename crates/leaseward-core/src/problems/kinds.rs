@@ -133,5 +133,6 @@ kinds! {
     DEFAULT_CHANGES = "default_changes", Info, degrades: false, after: 0;
     RELOAD_UNREACHABLE = "reload_unreachable", Info, degrades: false, after: 0;
     UNIT_TIMEOUT = "unit_timeout", Info, degrades: false, after: 0;
+    LINK_UNTESTED = "link_untested", Info, degrades: false, after: 0;
     MACHINE_TAKEN_OVER = "machine_taken_over", Info, degrades: false, after: 0;
 }

@@ -53,6 +53,12 @@ pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
         let faults = state.service_faults(name, report).into_values().map(|link| link.to_string());
         let texts: Vec<_> = faults.chain(report.alerts.clone()).map(|text| format!("machine {name}: {text}")).collect();
         problems.extend((!texts.is_empty()).then(|| kinds::MACHINE_NETWORK.of("machine", name, texts.join("; "))));
+
+        let untested = Vec::from_iter(state.untested_links(name, report).into_values().map(|link| link.to_string()));
+        if !untested.is_empty() {
+            let text = format!("machine {name} cannot notice a link that forwards nothing: {}", untested.join("; "));
+            problems.push(kinds::LINK_UNTESTED.of("machine", name, text));
+        }
     }
 
     problems.extend(host_conflicts(state).filter_map(|(name, conflict)| {

@@ -60,7 +60,9 @@ pub(super) fn failback_target(state: &State, load: &Load, name: &ServerName, ser
             .any(|failure| failure.machine == *first && failure.at.0 >= window && !failure.machine_lost)
     };
     let (open_checks, _) = preference::shortfall(state, &members, first);
-    if members.iter().any(failed_there) || !has_healthy_links(state, &members, first) || open_checks > 0 {
+    let has_links = has_healthy_links(state, &members, first)
+        && !members.iter().any(|(_, server)| state.awaits_link_test(first, &server.spec));
+    if members.iter().any(failed_there) || !has_links || open_checks > 0 {
         return None;
     }
 

@@ -6,7 +6,9 @@ use leaseward_failover::placement::move_objection;
 use leaseward_failover::predict::predict_deaths;
 use leaseward_state::feature::PREVIOUS_LEVEL;
 use leaseward_state::machine::{DiskFault, MachinePoll, ReportDisks};
-use leaseward_state::network::LinkFault::{Down, NoCarrier, NoGateway, Recovering};
+use leaseward_state::network::LinkFault::{
+    Answered, Down, NoCarrier, NoGateway, Recovering, Silent, Unanswered, Untestable,
+};
 use leaseward_state::policy::Pause;
 use leaseward_state::poll::Respond;
 use leaseward_state::server::{Failback, Hook, HookStep, ServerCommand, ServerSpec};
@@ -57,6 +59,47 @@ fn shared_switch_or_gateway_moves_nothing() {
             assert_eq!(world.converge(), "");
         }
     }
+}
+
+#[test]
+fn silence_moves_a_server_only_to_a_machine_that_gets_answers() {
+    let results = [None, Some(Answered), Some(Silent), Some(Unanswered), Some(Untestable), Some(Recovering)];
+    for (holder, standby) in results.into_iter().flat_map(|holder| results.map(|standby| (holder, standby))) {
+        let mut world = running(|spec| spec.candidates = machines(&["m1", "m2"]));
+        // The third machine is no candidate, so its answers prove nothing.
+        for (name, result) in [("m1", holder), ("m2", standby), ("m3", Some(Answered))] {
+            world.link(name, result);
+        }
+        let moves = matches!((holder, standby), (Some(Silent | Unanswered), Some(Answered)));
+        assert_eq!(world.converge(), if moves { "-web +web@m2" } else { "" }, "{holder:?}, {standby:?}");
+    }
+}
+
+#[test]
+fn shared_silence_blocks_no_drain_and_no_escape_from_a_dead_link() {
+    let events: [fn(&mut World); 2] = [|world| world.drain("m1", "repair"), |world| world.link("m1", Some(NoCarrier))];
+    for event in events {
+        let mut world = running(|_| ());
+        for (name, result) in [("m1", Silent), ("m2", Silent), ("m3", Unanswered)] {
+            world.link(name, Some(result));
+        }
+        event(&mut world);
+        assert_eq!(world.converge(), "-web +web@m2");
+    }
+}
+
+#[test]
+fn failback_waits_until_the_returning_machine_gets_answers() {
+    let mut world = running(|spec| spec.failback = Failback::AutoAfter(0));
+    world.link("m2", Some(Answered));
+    world.link("m1", Some(Silent));
+    assert_eq!(world.converge(), "-web +web@m2");
+    for result in [None, Some(Unanswered)] {
+        world.link("m1", result);
+        assert_eq!(world.converge(), "");
+    }
+    world.link("m1", Some(Answered));
+    assert_eq!(world.converge(), "-web +web@m1");
 }
 
 #[test]

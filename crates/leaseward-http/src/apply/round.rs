@@ -189,7 +189,7 @@ impl<'a> Round<'a> {
     /// Returns whether another server may still have an address that the spec adds.
     fn awaits_address(&self, name: &ServerName, spec: &ServerSpec) -> bool {
         let own = self.before.server(name).map_or(&[][..], |server| &server.spec.addresses[..]);
-        let adds = spec.addresses.iter().any(|new| own.iter().all(|old| old.ip != new.ip));
+        let adds = spec.addresses.iter().any(|new| own.iter().all(|old| !old.collides_with(new)));
         let mut others = self.before.servers().filter(|(other, server)| *other != name && may_be_alive(server));
         adds && others.any(|(other, server)| {
             let is_fenced = matches!(&server.placement, Placement::Expired(lost) if lost.fence.is_some());
@@ -209,6 +209,7 @@ impl<'a> Round<'a> {
                 let mut spec = ServerSpec { addresses: Vec::new(), mounts: Vec::new(), ..old.spec.clone() };
                 spec.unprobed.clear();
                 spec.prefixes.clear();
+                spec.routes.clear();
                 if let ServerKind::Ocf(resource) = &mut spec.kind {
                     resource.params.remove("device");
                 }
@@ -261,7 +262,7 @@ fn may_be_alive(server: &Server) -> bool {
 }
 
 fn shares_address(first: &ServerSpec, second: &ServerSpec) -> bool {
-    first.addresses.iter().any(|address| second.addresses.iter().any(|it| it.ip == address.ip))
+    first.addresses.iter().any(|address| second.addresses.iter().any(|it| it.collides_with(address)))
 }
 
 /// Returns whether a server's spec changed after its assignment. The addresses of the earlier spec are unknown.

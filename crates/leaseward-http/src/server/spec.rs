@@ -7,6 +7,7 @@
 pub(crate) mod convert;
 pub(crate) mod options;
 pub(crate) mod resources;
+pub(crate) mod routes;
 mod standby;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use utoipa::ToSchema;
 
 use self::options::{ContextFile, OcfFile, ProcessType};
 use self::resources::{HookFile, LimitsFile, MountFile, VipFile};
+use self::routes::RouteFile;
 use self::standby::StandbyCheckFile;
 use crate::model::{Duration, Fence};
 
@@ -108,6 +110,9 @@ pub struct ServerFile {
     /// Floating IP addresses that move with the server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vips: Vec<VipFile>,
+    /// Routes that move with the server's floating addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) routes: Vec<RouteFile>,
     /// File systems that move with the server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<MountFile>,

@@ -1,19 +1,18 @@
-//! The ARP/NA announcer: sends a burst when an address moves to this machine, then one announcement a minute.
+//! The ARP/NA announcer: announces an address that moves to this machine, and repeats that ever more rarely.
 //!
 //! Invariant: nothing is sent after the address's deadline or once its release has begun. These frames bypass the
 //! network fence, and an announcement by a former owner would take traffic from the new one.
 
 use std::io;
-use std::net::IpAddr;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 
 use leaseward_os::spawn;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
-use super::link::Links;
-use super::{Inner, blocking, wire};
-use crate::limits::{ADDRESS_BURST, ADDRESS_REFRESH};
+use super::record::AddressId;
+use super::{Addresses, Inner, frame, wire};
+use crate::limits::{ADDRESS_PAUSE_FIRST, ADDRESS_PAUSE_MAX, TICKLE_ROUNDS};
 use crate::os::clock::BootInstant;
 
 /// Allows announcements until the address's deadline.
@@ -35,45 +34,43 @@ impl AnnounceGate {
     }
 
     /// Runs `send` unless the deadline has passed. The lock keeps the gate from closing meanwhile.
-    fn pass(&self, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    pub(super) fn pass(&self, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let until = self.0.lock().expect("lock is not poisoned");
         if BootInstant::now() < *until { send() } else { Ok(()) }
     }
 }
 
-/// Starts a task that announces `ip` until it is aborted or `owner` is dropped. Must be called within the runtime.
-pub(super) fn start(owner: &Arc<Inner>, ip: IpAddr, gate: Arc<AnnounceGate>) -> AbortHandle {
+/// Starts a task that announces an address until it is aborted or `owner` is dropped. Must be called within the runtime.
+pub(super) fn start(owner: &Arc<Inner>, id: AddressId) -> AbortHandle {
     let owner = Arc::downgrade(owner);
     spawn(async move {
-        let start = Instant::now();
-        for after in ADDRESS_BURST {
-            sleep_until(start + after).await;
-            announce(&owner, ip, &gate, true).await;
-        }
-        while owner.strong_count() > 0 {
-            sleep(ADDRESS_REFRESH).await;
-            announce(&owner, ip, &gate, false).await;
+        let (mut pause, mut round) = (ADDRESS_PAUSE_FIRST, 0_u32);
+        while let Some(inner) = owner.upgrade() {
+            if let Err(error) = announce(Addresses { inner }, &id, round < TICKLE_ROUNDS).await {
+                tracing::warn!(ip = %id, %error, "failed to announce the address");
+            }
+            sleep(pause).await;
+            (pause, round) = (ADDRESS_PAUSE_MAX.min(pause * 2), round.saturating_add(1));
         }
     })
     .abort_handle()
 }
 
-async fn announce(owner: &Weak<Inner>, ip: IpAddr, gate: &Arc<AnnounceGate>, should_tickle: bool) {
-    let Some(owner) = owner.upgrade() else { return };
-    let gate = Arc::clone(gate);
-    let announce = move || {
-        let links = Links::read()?;
-        for link in links.with_host_prefix(ip) {
-            wire::announce(link, ip)?;
-            if should_tickle {
-                wire::tickle(&owner.connections_to_tickle(ip))?;
-            }
-        }
-        Ok(())
+async fn announce(owner: Addresses, id: &AddressId, should_tickle: bool) -> io::Result<()> {
+    let links = owner.inner.worker.links().await?;
+    let (held, clients) = {
+        let state = owner.state();
+        let Some(held) = state.held.get(id).cloned() else { return Ok(()) };
+        let clients = state.connections.get(&held.record.server).filter(|_| should_tickle && held.record.tickle);
+        (held, clients.into_iter().flatten().filter(|it| it.local.ip() == id.ip).copied().collect::<Vec<_>>())
     };
-    if let Err(error) = blocking(move || gate.pass(announce)).await {
-        tracing::warn!(%ip, %error, "failed to announce the address");
-    }
+    held.gate.pass(|| {
+        links.find_floating(id, held.prefix).try_for_each(|(link, _)| {
+            let frames = link.mac.into_iter().flat_map(|mac| frame::announcements(mac, id.ip, link.forwards_ipv6));
+            frames.into_iter().try_for_each(|frame| owner.inner.sender.send(link, &frame))?;
+            wire::tickle(link, &clients)
+        })
+    })
 }
 
 #[cfg(test)]

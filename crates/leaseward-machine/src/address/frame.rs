@@ -3,6 +3,11 @@
 //! Invariants:
 //! - A probe has an unspecified sender address, so it changes no neighbour cache.
 //! - An announcement updates every cache that already has an entry for the address.
+//! - The announcement of a router says that it is one. A host would otherwise delete its routes through that address
+//!   (RFC 4861, 7.2.5).
+//!
+//! The frames are those of RFC 5227 and RFC 4861, but the timing is not. Their probes take seconds, because two hosts
+//! may want an address at once, which the lease rules out.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,6 +21,8 @@ const ARP_REQUEST: u16 = 1;
 const ARP_REPLY: u16 = 2;
 
 const ICMPV6: u8 = 58;
+const ROUTER_SOLICITATION: u8 = 133;
+const ROUTER_ADVERTISEMENT: u8 = 134;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 const SOURCE_LINK_ADDRESS: u8 = 1;
@@ -35,6 +42,41 @@ impl fmt::Display for Mac {
         let [a, b, c, d, e, g] = self.0;
         write!(f, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}")
     }
+}
+
+/// What another host has sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Heard {
+    /// It has answered for this address.
+    Answer(IpAddr),
+    /// It has asked for an address. The sender of a probe is unspecified.
+    Question { sender: IpAddr, target: IpAddr },
+}
+
+/// Returns what an ARP frame says, and which hardware address has sent it.
+pub(crate) fn heard_in_arp(frame: &[u8]) -> Option<(Heard, Option<Mac>)> {
+    let (sender, mac) = arp_claim(frame)?;
+    let target = IpAddr::from(*frame.get(38..)?.first_chunk::<4>()?);
+    let is_reply = frame[20..22] == ARP_REPLY.to_be_bytes();
+    Some((if is_reply { Heard::Answer(sender) } else { Heard::Question { sender, target } }, Some(mac)))
+}
+
+/// Returns what an ICMPv6 message from `sender` says, if it belongs to neighbour discovery.
+pub(crate) fn heard_in_discovery(message: &[u8], sender: IpAddr) -> Option<(Heard, Option<Mac>)> {
+    let target = || Some(IpAddr::from(*message.get(8..)?.first_chunk::<16>()?));
+    let heard = match *message.first()? {
+        ADVERTISEMENT => Heard::Answer(target()?),
+        SOLICITATION => Heard::Question { sender, target: target()? },
+        ROUTER_SOLICITATION | ROUTER_ADVERTISEMENT => Heard::Question { sender, target: sender },
+        _ => return None,
+    };
+    Some((heard, None))
+}
+
+/// Returns the multicast group to which solicitations for `ip` are sent.
+pub(super) fn solicited_group(ip: Ipv6Addr) -> Ipv6Addr {
+    let [.., a, b, c] = ip.octets();
+    Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c])
 }
 
 /// Returns a probe that asks whether any host has `ip`.
@@ -69,14 +111,14 @@ pub(crate) fn advertised_claim(message: &[u8]) -> Option<(IpAddr, Mac)> {
 }
 
 /// Returns the frames that announce that `local_mac` now has `ip`.
-pub(crate) fn announcements(local_mac: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
+pub(crate) fn announcements(local_mac: Mac, ip: IpAddr, is_router: bool) -> Vec<Vec<u8>> {
     match ip {
         // Send a request and a reply, because some hosts accept only one form. Linux treats a reply as gratuitous only
         // if its target is its sender.
         IpAddr::V4(ip) => {
             vec![arp(local_mac, ARP_REQUEST, ip, ZERO_MAC, ip), arp(local_mac, ARP_REPLY, ip, local_mac, ip)]
         }
-        IpAddr::V6(ip) => vec![advertisement(local_mac, ip)],
+        IpAddr::V6(ip) => vec![advertisement(local_mac, ip, is_router)],
     }
 }
 
@@ -113,20 +155,20 @@ fn arp_sender(frame: &[u8], ip: Ipv4Addr) -> Option<Mac> {
 /// With an unspecified source, as in duplicate address detection, the holder answers to all nodes.
 fn solicitation(local_mac: Mac, source: Ipv6Addr, ip: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = ip.octets();
-    let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
     let mut message = vec![SOLICITATION, 0, 0, 0, 0, 0, 0, 0];
     message.extend(ip.octets());
     if !source.is_unspecified() {
         message.extend([SOURCE_LINK_ADDRESS, 1]);
         message.extend(local_mac.0);
     }
-    neighbour(local_mac, Mac([0x33, 0x33, 0xff, a, b, c]), source, group, message)
+    neighbour(local_mac, Mac([0x33, 0x33, 0xff, a, b, c]), source, solicited_group(ip), message)
 }
 
-fn advertisement(local_mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
+fn advertisement(local_mac: Mac, ip: Ipv6Addr, is_router: bool) -> Vec<u8> {
+    const ROUTER: u8 = 0x80;
     const OVERRIDE: u8 = 0x20;
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-    let mut message = vec![ADVERTISEMENT, 0, 0, 0, OVERRIDE, 0, 0, 0];
+    let mut message = vec![ADVERTISEMENT, 0, 0, 0, if is_router { ROUTER | OVERRIDE } else { OVERRIDE }, 0, 0, 0];
     message.extend(ip.octets());
     message.extend([TARGET_LINK_ADDRESS, 1]);
     message.extend(local_mac.0);
@@ -201,7 +243,8 @@ mod tests {
         let head = |operation| format!("ffffffffffff02000000000a08060001080006040{operation:03x}02000000000a");
         let zero = "000000000000";
         assert_eq!(hex(&probe(OWN, ip("10.9.0.100"))), format!("{}00000000{zero}0a090064", head(1)));
-        let announced: Vec<String> = announcements(OWN, ip("10.9.0.100")).iter().map(|frame| hex(frame)).collect();
+        let announced: Vec<String> =
+            announcements(OWN, ip("10.9.0.100"), false).iter().map(|frame| hex(frame)).collect();
         assert_eq!(announced[0], format!("{}0a090064{zero}0a090064", head(1)));
         assert_eq!(announced[1], format!("{}0a09006402000000000a0a090064", head(2)));
     }
@@ -217,7 +260,7 @@ mod tests {
             format!("3333ff01010002000000000a86dd6000000000183aff{unspecified}{group}87007b9c00000000{address}")
         );
         assert_eq!(
-            hex(&announcements(OWN, ip("fd09::1:100"))[0]),
+            hex(&announcements(OWN, ip("fd09::1:100"), false)[0]),
             format!(
                 "33330000000102000000000a86dd6000000000203aff{address}{all_nodes}8800588020000000{address}020102000000000a"
             )
@@ -227,7 +270,8 @@ mod tests {
     #[test]
     fn message_with_its_checksum_sums_to_zero() {
         let IpAddr::V6(address) = ip("fd09::1:100") else { unreachable!() };
-        let frame = advertisement(OWN, address);
+        let frame = advertisement(OWN, address, true);
+        assert_eq!(frame[58], 0xa0, "the Router and Override flags");
         let (source, destination) = (&frame[22..38], &frame[38..54]);
         assert_eq!(checksum(&[source, destination, &[0, 0, 0, 32, 0, 0, 0, ICMPV6], &frame[54..]]), 0);
     }
@@ -237,7 +281,7 @@ mod tests {
         let (v4, v6) = (ip("10.9.0.100"), ip("fd09::100"));
         for address in [v4, v6] {
             assert_eq!(holder(&probe(OWN, address), address), None, "a probe claims nothing");
-            for announced in announcements(OWN, address) {
+            for announced in announcements(OWN, address, false) {
                 assert_eq!(holder(&announced, address), Some(OWN));
                 assert_eq!(holder(&announced, if address == v4 { ip("10.9.0.101") } else { ip("fd09::101") }), None);
                 for length in 0..announced.len() - 14 {
@@ -247,6 +291,6 @@ mod tests {
             }
         }
         // Without the link-layer option, the holder is the frame's sender.
-        assert_eq!(holder(&announcements(OWN, v6)[0][..78], v6), Some(OWN));
+        assert_eq!(holder(&announcements(OWN, v6, false)[0][..78], v6), Some(OWN));
     }
 }

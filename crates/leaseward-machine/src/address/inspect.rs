@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_os::netlink::Netlink;
 use leaseward_state::server::FloatingAddress;
 
 use super::error::{AddressError, failed};
@@ -22,7 +23,9 @@ pub(crate) fn address(
     interfaces: &BTreeMap<String, String>,
 ) -> Result<Inspection, AddressError> {
     let ip = super::parse(address)?;
-    let links = Links::read().map_err(failed("list the machine's addresses"))?;
+    let links = Netlink::open(None)
+        .and_then(|mut netlink| Links::read(&mut netlink))
+        .map_err(failed("list the machine's addresses"))?;
     let subnets: Vec<_> = interfaces.iter().filter_map(|(subnet, name)| Subnet::parse(subnet, name)).collect();
     let link = links.choose(ip, address.interface.as_deref(), &subnets)?;
     Ok(Inspection {

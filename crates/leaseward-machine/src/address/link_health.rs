@@ -6,7 +6,8 @@
 //! - An interface that appears later without a subnet, as a container's does, is ignored until it is needed.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use leaseward_state::limits::NETWORK_ENTRIES_MAX;
@@ -101,6 +102,13 @@ impl LinkHealth {
         self.started = true;
     }
 
+    /// Forgets the subnets of floating addresses. Another program, such as keepalived, may have had them here.
+    pub(super) fn forget(&mut self, floating: &BTreeSet<IpAddr>) {
+        for link in self.links.values_mut() {
+            link.observation.subnets.retain(|subnet| !floating.contains(&subnet.network));
+        }
+    }
+
     /// Returns when the report may next change without a new observation.
     pub(super) fn next_change(&self, now: Duration) -> Option<Duration> {
         let unsettled = self.links.values().filter(|link| link.failures > 0 || link.reported.is_some());
@@ -108,15 +116,17 @@ impl LinkHealth {
         times.filter(|at| *at > now).min()
     }
 
-    /// Returns the report. The routes in `explicit_routes` take precedence over the interfaces' own subnets.
-    pub(super) fn report(&self, explicit_routes: Vec<Route>) -> NetworkReport {
+    /// Returns the report. The routes in `explicit_routes` take precedence over the interfaces' own subnets. An
+    /// interface without a fault is listed with the result of its test, if it has one.
+    pub(super) fn report(&self, explicit_routes: Vec<Route>, results: BTreeMap<String, LinkFault>) -> NetworkReport {
         let mut links: Vec<_> = self.links.iter().collect();
         links.sort_by_key(|(_, link)| link.observation.index);
         let mut subnet_routes: Vec<_> = links.iter().flat_map(|(_, link)| link.observation.subnets.clone()).collect();
         subnet_routes.sort_by_key(|route| (Reverse(route.prefix), route.lost));
 
         let faults = links.iter().filter_map(|(name, link)| Some(((*name).clone(), link.reported?)));
-        let faults: BTreeMap<_, _> = faults.take(NETWORK_ENTRIES_MAX).collect();
+        let faults = BTreeMap::from_iter(results.into_iter().chain(faults));
+        let faults: BTreeMap<_, _> = faults.into_iter().take(NETWORK_ENTRIES_MAX).collect();
 
         let all_routes = [explicit_routes, subnet_routes].concat();
         let faulty: Vec<_> =
@@ -141,7 +151,7 @@ mod tests {
 
     fn reported(health: &mut LinkHealth, ms: u64, is_up: bool) -> Option<LinkFault> {
         health.update([link("eth1", (!is_up).then_some(NoCarrier), Some(24))].into(), Duration::from_millis(ms));
-        health.report(Vec::new()).faults.get("eth1").copied()
+        health.report(Vec::new(), BTreeMap::new()).faults.get("eth1").copied()
     }
 
     #[test]
@@ -167,12 +177,22 @@ mod tests {
     }
 
     #[test]
+    fn floating_address_that_another_program_removes_is_no_loss() {
+        let mut health = LinkHealth::default();
+        health.update([link("eth1", None, Some(24))].into(), Duration::ZERO);
+        health.update([link("eth1", None, None)].into(), Duration::from_secs(1));
+        assert!(health.report(Vec::new(), BTreeMap::new()).routes[0].lost);
+        health.forget(&[[10, 1, 0, 1].into()].into());
+        assert_eq!(health.report(Vec::new(), BTreeMap::new()), NetworkReport::default());
+    }
+
+    #[test]
     fn deleted_interface_keeps_its_subnet_and_container_links_are_ignored() {
         let (mut health, narrow) = (LinkHealth::default(), link("eth0", None, Some(28)));
         health.update([narrow.clone(), link("eth1", None, Some(24))].into(), Duration::ZERO);
         let mut at = |seconds| {
             health.update([narrow.clone(), link("veth", Some(NoCarrier), None)].into(), Duration::from_secs(seconds));
-            health.report(Vec::new())
+            health.report(Vec::new(), BTreeMap::new())
         };
         at(1);
         let report = at(2);

@@ -1,32 +1,34 @@
-//! Netlink requests for an address, its lifetime and its route, and a subscription to link events.
-//!
-//! The messages are encoded here because only four are needed and a netlink crate brings about thirty dependencies. A
-//! call blocks for tens of microseconds, or longer while another process reconfigures the network.
+//! Netlink requests for addresses, routes and neighbours, and a subscription to link events. See rtnetlink(7).
 //!
 //! Invariants:
-//! - Addresses are /32 or /128, so they depend on no other address. Removing a subnet's primary address makes the
-//!   kernel remove all others in that subnet.
 //! - Every address has a lifetime, so it expires without the agent.
+//! - A route carries [`PROTOCOL`], and is added beside an equal one. So no request replaces or removes another
+//!   program's route.
 
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 
+use leaseward_os::netlink::{Netlink, attribute, find_attribute, u32_at};
+use leaseward_state::server::FloatingRoute;
 use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, sendto, socket,
-};
+use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, socket};
 use tokio::io::unix::AsyncFd;
 
 use crate::os::kernel;
 
-const HEADER: usize = 16;
+/// The metric of the route to a floating address's subnet. It is above those that the kernel and network managers use,
+/// so that the machine's own routes win.
+const SUBNET_METRIC: u32 = 4_096;
 
-/// Above the metrics that the kernel and network managers use, so that the machine's own routes win.
-const ROUTE_METRIC: u32 = 4_096;
+/// The origin of a floating route, which `ip route` shows as `proto 76`.
+const PROTOCOL: u8 = 76;
 
-/// Not every C library defines it.
+// Not every C library defines these.
 const RTA_EXPIRES: u16 = 23;
+const IFA_RT_PRIORITY: u16 = 9;
+pub(super) const IFLA_INET_CONF: u16 = 1;
+pub(super) const IPV4_DEVCONF_PROMOTE_SECONDARIES: u16 = 20;
 
 /// A subscription to changes of links and addresses.
 pub(super) struct Changes(AsyncFd<OwnedFd>);
@@ -44,7 +46,7 @@ impl Changes {
     pub(super) async fn next(&self) -> io::Result<()> {
         let mut ready = self.0.readable().await?;
         loop {
-            match recv(self.0.as_raw_fd(), &mut [0; HEADER], MsgFlags::empty()) {
+            match recv(self.0.as_raw_fd(), &mut [0], MsgFlags::empty()) {
                 Ok(_) | Err(Errno::ENOBUFS | Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => break,
                 Err(error) => return Err(error.into()),
@@ -55,136 +57,141 @@ impl Changes {
     }
 }
 
-/// Adds an address for `seconds`.
-///
-/// # Errors
-/// `EEXIST` if the interface has it already.
-pub(super) fn add(ip: IpAddr, interface: u32, seconds: u32) -> io::Result<()> {
-    send_request(&request(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_EXCL, ip, interface, seconds))
+/// How an address is put on an interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct AddressRequest {
+    pub(super) ip: IpAddr,
+    pub(super) prefix: u8,
+    pub(super) interface: u32,
+    pub(super) scope: u8,
+    /// Whether the kernel adds the route to its subnet.
+    pub(super) brings_route: bool,
+    /// Whether the kernel may choose an IPv6 address as the source of this machine's own packets.
+    pub(super) is_preferred: bool,
 }
 
-/// Sets the lifetime of an assigned address to `seconds` from now.
-pub(super) fn extend(ip: IpAddr, interface: u32, seconds: u32) -> io::Result<()> {
-    send_request(&request(libc::RTM_NEWADDR, libc::NLM_F_REPLACE, ip, interface, seconds))
+/// Adds an address for `seconds`, or gives an assigned one that lifetime.
+///
+/// # Errors
+/// `EEXIST` if it should be new, but the interface has it already.
+pub(super) fn assign(netlink: &mut Netlink, address: &AddressRequest, is_new: bool, seconds: u32) -> io::Result<()> {
+    let AddressRequest { ip, prefix, interface, scope, brings_route, is_preferred } = *address;
+    // The kernel's duplicate address detection takes two seconds, and the claim has already probed.
+    let flags =
+        if ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 } | if brings_route { 0 } else { libc::IFA_F_NOPREFIXROUTE };
+    let lifetimes = [if is_preferred { seconds } else { 0 }, seconds, 0, 0].map(u32::to_ne_bytes);
+
+    let mut body = address_message(ip, prefix, interface, scope);
+    body.extend(attribute(libc::IFA_FLAGS, &flags.to_ne_bytes()));
+    body.extend(attribute(IFA_RT_PRIORITY, &SUBNET_METRIC.to_ne_bytes()));
+    body.extend(attribute(libc::IFA_CACHEINFO, lifetimes.as_flattened()));
+    let mode = if is_new { libc::NLM_F_CREATE | libc::NLM_F_EXCL } else { libc::NLM_F_REPLACE };
+    netlink.request(libc::RTM_NEWADDR, mode, &body, |_| ())
 }
 
 /// Removes an address, if it is there.
-pub(super) fn remove(ip: IpAddr, interface: u32) -> io::Result<()> {
-    match send_request(&request(libc::RTM_DELADDR, 0, ip, interface, 0)) {
-        Err(error) if matches!(error.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV)) => Ok(()),
-        done => done,
-    }
+pub(super) fn remove(netlink: &mut Netlink, ip: IpAddr, prefix: u8, interface: u32) -> io::Result<()> {
+    let removed = netlink.request(libc::RTM_DELADDR, 0, &address_message(ip, prefix, interface, 0), |_| ());
+    unless(&[libc::EADDRNOTAVAIL, libc::ENODEV], removed)
 }
 
-/// Adds the route to the subnet `ip/prefix` on an interface that has `ip`. An IPv6 route lasts for `seconds` from now.
-pub(super) fn add_route(ip: IpAddr, prefix: u8, interface: u32, seconds: u32) -> io::Result<()> {
-    let (family, octets) = family_and_octets(ip);
-    let mask = |index: usize| (0xff00_u16 >> usize::from(prefix).saturating_sub(index * 8).min(8)) as u8;
-    let network: Vec<u8> = octets.iter().enumerate().map(|(index, octet)| octet & mask(index)).collect();
+/// Makes an interface keep the other IPv4 addresses of a subnet when the first one goes. Unlike a write to
+/// `/proc/sys`, this also works in a container.
+pub(super) fn promote_secondaries(netlink: &mut Netlink, interface: u32) -> io::Result<()> {
+    let setting = attribute(IFLA_INET_CONF, &attribute(IPV4_DEVCONF_PROMOTE_SECONDARIES, &1_u32.to_ne_bytes()));
+    let settings = attribute(libc::IFLA_AF_SPEC, &attribute(libc::AF_INET as u16, &setting));
+    netlink.request(libc::RTM_SETLINK, 0, &[&[0; 4][..], &interface.to_ne_bytes(), &[0; 8], &settings].concat(), |_| ())
+}
 
-    let mut body = vec![family as u8, prefix, 0, 0];
-    body.extend([libc::RT_TABLE_MAIN, libc::RTPROT_STATIC, libc::RT_SCOPE_LINK, libc::RTN_UNICAST, 0, 0, 0, 0]);
-    body.extend(attribute(libc::RTA_DST, &network));
+/// Adds a route, unless it is there. An IPv6 route then lasts for `seconds` from now.
+pub(super) fn add_route(netlink: &mut Netlink, route: &FloatingRoute, interface: u32, seconds: u32) -> io::Result<()> {
+    let mut body = route_message(route, interface);
+    if route.to.is_ipv6() {
+        body.extend(attribute(RTA_EXPIRES, &seconds.to_ne_bytes()));
+    }
+    unless(&[libc::EEXIST], netlink.request(libc::RTM_NEWROUTE, libc::NLM_F_CREATE, &body, |_| ()))
+}
+
+/// Removes a route that [`add_route`] has added, if it is there.
+pub(super) fn remove_route(netlink: &mut Netlink, route: &FloatingRoute, interface: u32) -> io::Result<()> {
+    let removed = netlink.request(libc::RTM_DELROUTE, 0, &route_message(route, interface), |_| ());
+    unless(&[libc::ESRCH, libc::ENODEV], removed)
+}
+
+/// Returns the gateway of an interface's default route.
+pub(super) fn default_gateway(netlink: &mut Netlink, interface: u32, is_ipv4: bool) -> Option<IpAddr> {
+    // A router may have a million routes, so one is looked up. These addresses are reserved for documentation.
+    let far: IpAddr = if is_ipv4 { [203, 0, 113, 1].into() } else { [0x3fff, 0, 0, 0, 0, 0, 0, 1].into() };
+    let mut body = vec![family(far), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    body.extend(attribute(libc::RTA_DST, &octets(far)));
     body.extend(attribute(libc::RTA_OIF, &interface.to_ne_bytes()));
-    body.extend(attribute(libc::RTA_PRIORITY, &ROUTE_METRIC.to_ne_bytes()));
-    body.extend(match ip {
-        IpAddr::V4(_) => attribute(libc::RTA_PREFSRC, &octets),
-        IpAddr::V6(_) => attribute(RTA_EXPIRES, &seconds.to_ne_bytes()),
-    });
 
-    // With `EEXIST` the kernel has renewed the route. A link that is down is reported by the monitor.
-    match send_request(&message(libc::RTM_NEWROUTE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, body)) {
-        Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENETDOWN)) => Ok(()),
-        done => done,
-    }
+    let mut gateway = None;
+    let note = |route: &[u8]| gateway = route.get(12..).and_then(|all| ip_attribute(all, libc::RTA_GATEWAY));
+    netlink.request(libc::RTM_GETROUTE, 0, &body, note).ok().and(gateway)
 }
 
-fn family_and_octets(ip: IpAddr) -> (i32, Vec<u8>) {
+/// Returns the neighbours on an interface that have answered the kernel, the most recent ones first.
+pub(super) fn known_neighbours(netlink: &mut Netlink, interface: u32, is_ipv4: bool) -> Vec<IpAddr> {
+    let mut body = vec![0; 12];
+    body[0] = if is_ipv4 { libc::AF_INET } else { libc::AF_INET6 } as u8;
+    let mut found = Vec::new();
+    let note = |neighbour: &[u8]| {
+        let Some((head, attributes)) = neighbour.split_first_chunk::<12>() else { return };
+        let state = u16::from_ne_bytes([head[8], head[9]]);
+        let has_answered = state & (libc::NUD_REACHABLE | libc::NUD_STALE | libc::NUD_DELAY) != 0;
+        if has_answered && u32_at(head, 4) == Some(interface) {
+            found.extend(ip_attribute(attributes, libc::NDA_DST).map(|ip| (state == libc::NUD_STALE, ip)));
+        }
+    };
+    // An incomplete list serves too.
+    netlink.request(libc::RTM_GETNEIGH, libc::NLM_F_DUMP, &body, note).ok();
+    found.sort_unstable();
+    found.into_iter().map(|(_, ip)| ip).collect()
+}
+
+pub(super) fn ip_attribute(attributes: &[u8], kind: u16) -> Option<IpAddr> {
+    let value = find_attribute(attributes, kind)?;
+    <[u8; 4]>::try_from(value).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(value).map(IpAddr::from)).ok()
+}
+
+fn address_message(ip: IpAddr, prefix: u8, interface: u32, scope: u8) -> Vec<u8> {
+    let (local, address) = (attribute(libc::IFA_LOCAL, &octets(ip)), attribute(libc::IFA_ADDRESS, &octets(ip)));
+    [&[family(ip), prefix, 0, scope][..], &interface.to_ne_bytes(), &local, &address].concat()
+}
+
+fn route_message(route: &FloatingRoute, interface: u32) -> Vec<u8> {
+    let scope = if route.via.is_some() { libc::RT_SCOPE_UNIVERSE } else { libc::RT_SCOPE_LINK };
+    let mut body = vec![family(route.to), route.prefix, 0, 0, 0, PROTOCOL, scope, libc::RTN_UNICAST, 0, 0, 0, 0];
+    for (kind, ip) in
+        [(libc::RTA_DST, Some(route.to)), (libc::RTA_GATEWAY, route.via), (libc::RTA_PREFSRC, route.source)]
+    {
+        body.extend(ip.into_iter().flat_map(|ip| attribute(kind, &octets(ip))));
+    }
+
+    // For IPv6, 0 stands for 1024. The kernel would merge such a route with one that the machine has by itself.
+    let metric = route.metric.unwrap_or(0).max(route.to.is_ipv6().into());
+    let table = route.table.unwrap_or(libc::RT_TABLE_MAIN.into());
+    for (kind, number) in [(libc::RTA_OIF, interface), (libc::RTA_PRIORITY, metric), (libc::RTA_TABLE, table)] {
+        body.extend(attribute(kind, &number.to_ne_bytes()));
+    }
+    body
+}
+
+fn family(ip: IpAddr) -> u8 {
+    (if ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 }) as u8
+}
+
+fn octets(ip: IpAddr) -> Vec<u8> {
     match ip {
-        IpAddr::V4(ip) => (libc::AF_INET, ip.octets().to_vec()),
-        IpAddr::V6(ip) => (libc::AF_INET6, ip.octets().to_vec()),
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
     }
 }
 
-fn request(kind: u16, flags: i32, ip: IpAddr, interface: u32, seconds: u32) -> Vec<u8> {
-    let (family, octets) = family_and_octets(ip);
-    // The kernel's duplicate address detection takes two seconds, and the claim has already probed.
-    let address_flags = if ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 };
-    let mut body = vec![family as u8, octets.len() as u8 * 8, address_flags as u8, libc::RT_SCOPE_UNIVERSE];
-    body.extend(interface.to_ne_bytes());
-    body.extend(attribute(libc::IFA_LOCAL, &octets));
-    body.extend(attribute(libc::IFA_ADDRESS, &octets));
-    if kind == libc::RTM_NEWADDR {
-        // A preferred lifetime of 0 keeps local programs from choosing it as their source address by accident.
-        let lifetime = [0, seconds, 0, 0].map(u32::to_ne_bytes).concat();
-        body.extend(attribute(libc::IFA_CACHEINFO, &lifetime));
-    }
-    message(kind, flags, body)
-}
-
-fn message(kind: u16, flags: i32, body: Vec<u8>) -> Vec<u8> {
-    let flags = (libc::NLM_F_REQUEST | libc::NLM_F_ACK | flags) as u16;
-    let mut message = ((HEADER + body.len()) as u32).to_ne_bytes().to_vec();
-    message.extend(kind.to_ne_bytes());
-    message.extend(flags.to_ne_bytes());
-    // Sequence and port: one request per socket needs neither.
-    message.extend([0; 8]);
-    message.extend(body);
-    message
-}
-
-/// Encodes an attribute. Every value is a multiple of four bytes long, so none needs padding.
-fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let length = (4 + value.len()) as u16;
-    [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat()
-}
-
-fn send_request(request: &[u8]) -> io::Result<()> {
-    let flags = SockFlag::SOCK_CLOEXEC;
-    let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?;
-    sendto(socket.as_raw_fd(), request, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
-    let mut response = [0; 512];
-    // The kernel queues its response before `sendto` returns.
-    let length = recv(socket.as_raw_fd(), &mut response, MsgFlags::MSG_DONTWAIT)?;
-    parse_ack(&response[..length])
-}
-
-pub(crate) fn parse_ack(response: &[u8]) -> io::Result<()> {
-    let kind = response.get(4..6).map(|bytes| u16::from_ne_bytes([bytes[0], bytes[1]]));
-    let errno = response.get(HEADER..HEADER + 4).and_then(|bytes| bytes.try_into().ok()).map(i32::from_ne_bytes);
-    match (kind.map(i32::from), errno) {
-        (Some(libc::NLMSG_ERROR), Some(0)) => Ok(()),
-        (Some(libc::NLMSG_ERROR), Some(errno)) => Err(Errno::from_raw(errno.saturating_neg()).into()),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected netlink response")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn request_carries_a_host_prefix_and_a_lifetime() {
-        let request = request(libc::RTM_NEWADDR, libc::NLM_F_REPLACE, "10.9.0.100".parse().unwrap(), 7, 3);
-        assert_eq!(request.len(), 60);
-        assert_eq!(request[..4], 60_u32.to_ne_bytes());
-        assert_eq!(request[16..20], [2, 32, 0, 0]);
-        assert_eq!(request[20..24], 7_u32.to_ne_bytes());
-        assert_eq!(request[28..32], [10, 9, 0, 100]);
-        assert_eq!(request[48..52], 3_u32.to_ne_bytes());
-    }
-
-    #[test]
-    fn netlink_acknowledgement_is_parsed() {
-        let response = |errno: i32| {
-            let mut response = vec![0; HEADER + 4];
-            response[4..6].copy_from_slice(&2_u16.to_ne_bytes());
-            response[HEADER..].copy_from_slice(&errno.to_ne_bytes());
-            response
-        };
-        assert!(parse_ack(&response(0)).is_ok());
-        assert_eq!(parse_ack(&response(-libc::EEXIST)).unwrap_err().raw_os_error(), Some(libc::EEXIST));
-        assert!(parse_ack(&[]).is_err());
-        assert!(parse_ack(&response(i32::MIN)).is_err());
-    }
+/// Counts the errors that mean "already done" as success.
+fn unless(done: &[i32], result: io::Result<()>) -> io::Result<()> {
+    result.or_else(
+        |error| if error.raw_os_error().is_some_and(|errno| done.contains(&errno)) { Ok(()) } else { Err(error) },
+    )
 }

@@ -10,6 +10,7 @@
 //! Out of scope: raw frames from this crate, which bypass netfilter (the announcer checks the deadline itself), and
 //! suspend, during which element timeouts do not advance.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::Stdio;
@@ -59,9 +60,11 @@ pub(super) async fn lacks_rules() -> bool {
     matches!(listed, (Ok(inet), Ok(arp)) if rules(&inet) + rules(&arp) < rules(SETUP))
 }
 
-/// Guards addresses and lets their packets through for `lifetime` from now. Returns whether the fence was missing.
-pub(super) async fn allow(ips: &[IpAddr], lifetime: Duration) -> Result<bool, AddressError> {
-    apply(&ips.iter().map(|ip| allow_batch(*ip, lifetime)).collect::<String>()).await
+/// Guards addresses and lets the packets of each through for its lifetime. Returns whether the fence was missing.
+pub(super) async fn allow(lifetimes: &[(IpAddr, Duration)]) -> Result<bool, AddressError> {
+    // A link-local address may be listed for several interfaces, but a batch can replace an element only once.
+    let lifetimes = BTreeMap::from_iter(lifetimes.iter().copied());
+    apply(&lifetimes.into_iter().map(|(ip, lifetime)| allow_batch(ip, lifetime)).collect::<String>()).await
 }
 
 /// Stops the packets of a guarded address at once. Returns whether the fence was missing.

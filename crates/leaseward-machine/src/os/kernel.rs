@@ -13,6 +13,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use leaseward_os::Credentials;
 use nix::sys::signal::Signal;
+use nix::sys::socket::{LinkAddr, SockaddrLike};
 use nix::unistd::ForkResult;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -201,6 +202,21 @@ fn close_if_held(descriptor: RawFd) {
             libc::close(descriptor);
         }
     }
+}
+
+/// Returns the address of an interface for a packet socket. `protocol` is an EtherType, or 0 for none.
+pub(crate) fn link_address(interface: u32, protocol: u16) -> LinkAddr {
+    let raw = libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: protocol.to_be(),
+        sll_ifindex: interface.cast_signed(),
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 0,
+        sll_addr: [0; 8],
+    };
+    // SAFETY: the pointer is to a complete `sockaddr_ll`, which is copied.
+    unsafe { LinkAddr::from_raw((&raw const raw).cast(), None) }.expect("the family is AF_PACKET")
 }
 
 mod loop_call {

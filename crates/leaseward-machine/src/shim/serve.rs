@@ -25,6 +25,7 @@ use super::log_writer::LogWriter;
 use super::timer::KillTimer;
 use super::unit::fence::UnitFence;
 use super::{Channel, unfenced};
+use crate::address;
 use crate::files::{self, CauseRecord, ExitRecord, Files};
 use crate::limits::{CLIENTS_MAX, CRASH_GRACE_MAX, DEADLINE_AHEAD_MAX, LINE_BYTES_MAX};
 use crate::os::clock::BootInstant;
@@ -368,6 +369,15 @@ impl Shim {
         // A slow disk must not cost a job its result. After a stop, the exit status says too little without the record.
         if self.order.job.is_some() && self.started && !self.was_stopped {
             report_exit(clients, exit);
+        }
+
+        // The kernel cannot expire an IPv4 route, and the agent may be dead.
+        if let Work::Server { run_dir, .. } = &self.order.work
+            && (is_unrenewed || at >= self.timer.deadline())
+            && let Ok(server) = self.order.server.parse()
+            && let Err(error) = address::remove_routes(run_dir.join(files::ADDRESSES_DIR), &server)
+        {
+            eprintln!("remove the routes of {server}: {error}");
         }
 
         // Write the records while the lock is held, so that they cannot overwrite those of the next run.

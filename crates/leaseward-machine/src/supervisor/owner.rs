@@ -57,9 +57,6 @@ use crate::supervisor::state_file::{NodeManagerState, StateFile};
 use crate::unit::downtime::Downtime;
 use crate::unit::run::stop_for_legacy_init;
 
-/// The subdirectory of the run directory that holds the address records.
-pub(super) const ADDRESSES: &str = "addresses";
-
 type Extended = Vec<(ServerName, Result<()>)>;
 
 /// A request from a handle to the event loop.
@@ -166,7 +163,7 @@ impl Owner {
         unfenced: bool,
     ) -> Self {
         let (notices, notice_rx) = mpsc::channel(NOTICES_WAITING_MAX);
-        let addresses = Addresses::new(config.run_dir.join(ADDRESSES), config.interfaces.clone());
+        let addresses = Addresses::new(config.run_dir.join(crate::files::ADDRESSES_DIR), config.interfaces.clone());
         let program = Program { exe: config.shim_exe.clone(), arguments: config.shim_arguments.clone(), unfenced };
         Self {
             shim_pool: Arc::new(ShimPool::new(program)),
@@ -296,8 +293,7 @@ impl Owner {
 
         let StartOrder { server, spec, token, deadline, clients, is_rolled_back } = order;
         if !clients.is_empty() {
-            let connections = clients.iter().map(|client| (client.local, client.peer)).collect();
-            self.addresses.set_connections(&server, connections);
+            self.addresses.set_connections(&server, clients);
         }
 
         let attempt = match self.entries.get_mut(&server) {
@@ -448,9 +444,8 @@ impl Owner {
         let is_active = |entry: &Entry| !matches!(entry.state, State::Over(_));
         let matching =
             self.entries.iter_mut().filter(|(server, entry)| is_active(entry) && target.matches(server, entry.token));
-        let mut any = false;
+        let mut extended_servers = BTreeSet::new();
         for (server, entry) in matching {
-            any = true;
             // The deadline is recorded before it is sent, because an unacknowledged extension may be in force.
             entry.deadline = entry.deadline.max(deadline);
             entry.upkeep.extend(entry.deadline);
@@ -461,14 +456,7 @@ impl Owner {
             });
 
             let (token, boot_id, server) = (entry.token, self.boot_id.clone(), server.clone());
-            if !entry.spec.addresses.is_empty() {
-                let (addresses, name) = (self.addresses.clone(), server.clone());
-                self.tasks.spawn(async move {
-                    if let Err(error) = addresses.extend(&name, deadline).await {
-                        warn!(server = %name, %error, "failed to extend the lifetime of the server's addresses");
-                    }
-                });
-            }
+            extended_servers.insert(server.clone());
             match &entry.state {
                 State::Running { link, .. } => {
                     let link = link.clone();
@@ -481,9 +469,16 @@ impl Owner {
             }
         }
 
-        if let (false, ExtendTarget::One(server, _)) = (any, target) {
+        if let (true, ExtendTarget::One(server, _)) = (extended_servers.is_empty(), target) {
             results.push((server.clone(), Err(Error::NotHere { server: server.to_string() })));
         }
+
+        let addresses = self.addresses.clone();
+        self.tasks.spawn(async move {
+            if let Err(error) = addresses.extend_all(&extended_servers, deadline).await {
+                warn!(%error, "failed to extend the lifetime of an address");
+            }
+        });
 
         self.tasks.spawn(async move {
             while let Some(joined) = requests.join_next().await {

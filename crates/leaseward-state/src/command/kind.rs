@@ -6,7 +6,8 @@ use crate::command::info::{CommandInfo, Proposer};
 use crate::command::named::NamedCommand;
 use crate::config::links::Links;
 use crate::feature::{
-    ANY_LINKS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SAFEGUARDS, SERVER_OPTIONS, TIMERS_AND_SERVICES,
+    ANY_LINKS, GATEWAYS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SAFEGUARDS, SERVER_OPTIONS,
+    TIMERS_AND_SERVICES,
 };
 use crate::server::{FenceCapability, FenceLevel};
 use crate::tls::TlsChange;
@@ -166,6 +167,7 @@ impl Command {
             Self::Timer(_) => TIMERS_AND_SERVICES,
             Self::LabelMachine { .. } => LABEL_OVERRIDES,
             Self::ChangeToken { token: Some(token), .. } if token.roles.contains(&Role::Metrics) => PRINCIPALS,
+            Self::ReportNetwork { report, .. } if report.faults.values().any(|it| it.is_test_result()) => GATEWAYS,
             Self::ReportNetwork { .. } => SERVER_OPTIONS,
             Self::Service(_) => TIMERS_AND_SERVICES,
             Self::PutServer { spec, .. } if spec.has_options() => SERVER_OPTIONS,

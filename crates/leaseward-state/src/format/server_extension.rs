@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::doc::{document, is_default};
-use crate::feature::{ADDRESS_PREFIXES, PREFERENCES, QUERIES, REPLICAS, SHARED_HOSTS, UNITS};
+use crate::feature::{ADDRESS_PREFIXES, GATEWAYS, PREFERENCES, QUERIES, REPLICAS, SHARED_HOSTS, UNITS};
 use crate::name::ServiceName;
+use crate::server::route::FloatingRoute;
 use crate::server::spec::{InheritedTimeouts, ServerSpec};
 use crate::standby::spec::StandbyCheck;
 
@@ -45,6 +46,7 @@ extension! {
     inherited_timeouts: InheritedTimeouts = since SHARED_HOSTS,
     prefixes: BTreeMap<IpAddr, u8> = since ADDRESS_PREFIXES,
     preference_check: Option<StandbyCheck> = since PREFERENCES,
+    routes: Vec<FloatingRoute> = since GATEWAYS,
 }
 
 impl ServerExtension {
@@ -53,6 +55,7 @@ impl ServerExtension {
         let needed = Self {
             unprobed: spec.unprobed.clone(),
             prefixes: spec.prefixes.clone(),
+            routes: spec.routes.clone(),
             unit: spec.unit.clone(),
             ..Self::default()
         };

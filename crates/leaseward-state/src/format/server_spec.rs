@@ -65,6 +65,7 @@ macro_rules! layout {
                     inherited_timeouts: extension.inherited_timeouts,
                     prefixes: extension.prefixes,
                     preference_check: extension.preference_check,
+                    routes: extension.routes,
                 }
             }
         }

@@ -383,6 +383,13 @@ fn restore_machines(state: &mut State) {
     }
 }
 
+/// Wakes the agents, because the floating addresses whose links they test may have changed.
+pub(crate) fn expected_addresses_changed(state: &mut State) {
+    if state.feature_level() >= crate::feature::GATEWAYS {
+        all_orders_changed(state);
+    }
+}
+
 pub(crate) fn all_orders_changed(state: &mut State) {
     let machines: Vec<_> = state.machines.all.keys().cloned().collect();
     for machine in machines {

@@ -10,9 +10,8 @@ use super::host::HostConflict;
 use crate::config::spec::SetSpec;
 use crate::label::LabelSources;
 use crate::name::MachineName;
-use crate::network::{FaultyLink, NetworkReport};
+use crate::network::NetworkReport;
 use crate::refusal::Refusal;
-use crate::server::ServerSpec;
 use crate::state::State;
 use crate::token::Revision;
 
@@ -101,37 +100,6 @@ impl State {
             DiskFault::Inaccessible => format!("{path} is missing or inaccessible"),
         });
         faults.reduce(|all, next| format!("{all}, and {next}"))
-    }
-
-    /// Returns the worst fault that affects a server's addresses on a machine. An address that the running server has
-    /// yet to get does not count, because a move would interrupt those that work.
-    #[must_use]
-    pub fn link_fault(&self, machine: &MachineName, spec: &ServerSpec) -> Option<FaultyLink<'_>> {
-        let (_, report) = self.machines.networks.get(machine)?;
-        report.faults_of(spec).next()?;
-        report.faults_of(&self.without_unclaimed(machine, spec)).max_by_key(|link| link.fault.severity())
-    }
-
-    /// Returns, by interface, the faults in a machine's report that affect a server which may run there.
-    #[must_use]
-    pub fn service_faults<'a>(
-        &self,
-        machine: &MachineName,
-        report: &'a NetworkReport,
-    ) -> BTreeMap<&'a str, FaultyLink<'a>> {
-        if report.faults.is_empty() && report.routes.is_empty() {
-            return BTreeMap::new();
-        }
-
-        let label = |key| self.machine(machine).and_then(|machine| machine.profile.labels.get(key));
-        let servers = self.servers().map(|(_, server)| server).filter(|server| {
-            let spec = &server.spec;
-            let listed = if spec.candidates.is_empty() { &self.policy().candidates } else { &spec.candidates };
-            let is_candidate = (listed.is_empty() || listed.contains(machine))
-                && spec.labels.iter().all(|(key, value)| label(key) == Some(value));
-            is_candidate || server.assignment().is_some_and(|at| at.machine == *machine)
-        });
-        servers.flat_map(|server| report.faults_of(&server.spec)).map(|link| (link.interface, link)).collect()
     }
 }
 

@@ -43,10 +43,10 @@ impl State {
     /// Returns another server that may still hold an address of this spec, although its own spec no longer has it.
     #[must_use]
     pub fn releasing_server(&self, name: &ServerName, spec: &ServerSpec) -> Option<(&ServerName, &FloatingAddress)> {
-        let is_wanted = |old: &FloatingAddress| spec.addresses.iter().any(|new| is_same_ip(old, new));
+        let is_wanted = |old: &FloatingAddress| spec.addresses.iter().any(|new| old.collides_with(new));
         self.servers.marks.keys().filter(|other| *other != name).find_map(|other| {
             let kept = &self.server(other)?.spec.addresses;
-            let is_removed = |old: &FloatingAddress| !kept.iter().any(|it| is_same_ip(old, it));
+            let is_removed = |old: &FloatingAddress| !kept.iter().any(|it| old.collides_with(it));
             Some((other, self.unconfirmed_addresses(other)?.iter().find(|old| is_removed(old) && is_wanted(old))?))
         })
     }
@@ -86,8 +86,4 @@ impl State {
             Placement::Unplaced { .. } | Placement::Failed { .. } => None,
         }
     }
-}
-
-fn is_same_ip(first: &FloatingAddress, second: &FloatingAddress) -> bool {
-    first.ip == second.ip || first.ip.parse::<std::net::IpAddr>().is_ok_and(|ip| second.ip.parse() == Ok(ip))
 }

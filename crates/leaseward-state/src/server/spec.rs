@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::FenceLevel;
 use super::hook::Hook;
 use super::kind::{CheckContext, Reload, ServerKind};
+use super::route::FloatingRoute;
 use super::signal::SignalName;
 use crate::format::options_spelling::OptionsSpelling;
 use crate::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
@@ -103,8 +104,10 @@ pub struct ServerSpec {
     pub inherited_timeouts: InheritedTimeouts,
     /// The floating addresses that are added without a duplicate-address probe.
     pub unprobed: BTreeSet<IpAddr>,
-    /// The prefix lengths of the floating addresses that bring a route to their subnet.
+    /// The prefix lengths of the floating addresses that belong to a subnet.
     pub prefixes: BTreeMap<IpAddr, u8>,
+    /// Routes that follow its addresses.
+    pub routes: Vec<FloatingRoute>,
     /// No setting: it lets a stored spec keep its bytes. It is public for `..ServerSpec::new(command)`.
     #[doc(hidden)]
     pub spelling: OptionsSpelling,
@@ -158,6 +161,7 @@ impl ServerSpec {
             inherited_timeouts: InheritedTimeouts::default(),
             unprobed: BTreeSet::new(),
             prefixes: BTreeMap::new(),
+            routes: Vec::new(),
             spelling: OptionsSpelling::default(),
         }
     }
@@ -231,6 +235,26 @@ pub struct FloatingAddress {
     pub tickle: bool,
     /// Whether the kernel also drops the address's packets after the server's lease deadline (fence level F3).
     pub network_fence: bool,
+}
+
+impl FloatingAddress {
+    /// Returns whether only one of the two can exist. A link-local address may be on several named interfaces.
+    #[must_use]
+    pub fn collides_with(&self, other: &Self) -> bool {
+        // A program's command may spell an IPv6 address in any way.
+        let (Ok(ip), Ok(other_ip)) = (self.ip.parse(), other.ip.parse::<IpAddr>()) else { return self.ip == other.ip };
+        let is_elsewhere = self.interface.is_some() && other.interface.is_some() && self.interface != other.interface;
+        ip == other_ip && !(is_link_local(ip) && is_elsewhere)
+    }
+}
+
+/// Returns whether an address has a meaning only together with an interface.
+#[must_use]
+pub fn is_link_local(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    }
 }
 
 /// When an address is announced to its neighbours.

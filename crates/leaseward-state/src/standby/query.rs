@@ -85,12 +85,9 @@ impl State {
     /// Returns whether a machine should run a server's check: it is a connected candidate, and is not exempt.
     pub(super) fn runs_check(&self, kind: CheckKind, name: &ServerName, machine: &MachineName) -> bool {
         let (Some(server), Some(record)) = (self.server(name), self.machine(machine)) else { return false };
-        let spec = &server.spec;
-        let listed = if spec.candidates.is_empty() { &self.policy().candidates } else { &spec.candidates };
         self.standbys.status(kind, name).is_some_and(|status| !status.hosts.contains(machine))
             && record.session.is_some()
-            && (listed.is_empty() || listed.contains(machine))
-            && spec.labels.iter().all(|(key, value)| record.profile.labels.get(key) == Some(value))
+            && self.is_candidate(machine, &server.spec)
     }
 }
 

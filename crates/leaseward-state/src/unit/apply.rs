@@ -10,7 +10,7 @@ use super::query::{guarded_units, unit_of};
 use super::{MachineUnits, ServerUnit, UnitStatus, Units};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::machine::apply::all_orders_changed;
+use crate::machine::apply::{all_orders_changed, expected_addresses_changed};
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
@@ -104,6 +104,11 @@ fn report_due(state: &State) -> ClusterMillis {
 fn follow(state: &mut State, event: &Event) {
     users::follow(state, event);
     mounts::follow(state, event);
+    if matches!(event, Event::MachineLabelled { .. } | Event::PolicyChanged { .. } | Event::FeatureLevelRaised { .. })
+        && state.servers().any(|(_, server)| !server.spec.addresses.is_empty())
+    {
+        expected_addresses_changed(state);
+    }
     match event {
         Event::ServerDefined { server, .. } | Event::ServerRemoved { server } => follow_spec(state, server),
         _ if state.units.servers.is_empty() && state.units.server_disks.is_empty() => {}

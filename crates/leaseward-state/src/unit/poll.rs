@@ -1,5 +1,5 @@
-//! The poll with which an agent reads the units that it must guard and the disks that it must check, after its orders
-//! have changed.
+//! The poll with which an agent reads the units that it must guard, the disks that it must check and the links that it
+//! must test, after its orders have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +14,7 @@ use super::query::{guarded_units, unit_servers};
 use crate::audit::Principal;
 use crate::feature::PROOFS;
 use crate::name::{MachineName, ServerName};
+use crate::network::ExpectedAddress;
 use crate::poll::{Poll, Respond};
 use crate::server::Mount;
 use crate::server::held_mounts::query::instance_machine;
@@ -39,6 +40,9 @@ pub struct UnitOrders {
     pub devices: BTreeMap<String, MountOrder>,
     /// Its recorded report on them, unless that is from an earlier session.
     pub recorded_mounts: MountStatuses,
+    /// The floating addresses that it may get.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<ExpectedAddress>,
 }
 
 /// What an agent needs to know of a unit's server before it runs it.
@@ -114,6 +118,7 @@ impl Respond for UnitsPoll {
         orders.devices = mount_orders(state, machine);
         let current = state.units.machine_mounts.get(machine).filter(|record| record.due.is_none());
         orders.recorded_mounts = current.map(|record| record.statuses.clone()).unwrap_or_default();
+        orders.addresses = state.expected_addresses(machine);
         (state.revision(), orders)
     }
 }

@@ -17,6 +17,8 @@ pub(super) struct Standbys {
     stray: Option<(usize, Option<Revision>)>,
     /// The same for a mount of the shared disk.
     stray_mount: Option<(usize, Option<Revision>)>,
+    /// The hosts whose port on the service network forwards nothing.
+    blocked: BTreeSet<usize>,
 }
 
 impl Checker {
@@ -32,6 +34,15 @@ impl Checker {
 
     pub(crate) fn is_fit(&self, host: usize) -> bool {
         !self.lock().standbys.unfit.contains(&host)
+    }
+
+    pub(crate) fn block_port(&self, host: usize, is_blocked: bool) {
+        let blocked = &mut self.lock().standbys.blocked;
+        let _ = if is_blocked { blocked.insert(host) } else { blocked.remove(&host) };
+    }
+
+    pub(crate) fn is_port_blocked(&self, host: usize) -> bool {
+        self.lock().standbys.blocked.contains(&host)
     }
 
     pub(crate) fn record_unfit(&self, host: usize, since: Revision) {

@@ -138,6 +138,7 @@ impl Harness {
                 | Workload::Holds
                 | Workload::Tokens
                 | Workload::Keys
+                | Workload::Links
                 | Workload::Notifications
                 | Workload::Readiness
                 | Workload::Transfers
@@ -157,7 +158,11 @@ impl Harness {
                     self.checker.check_due_runs(self.world.now, work::EVERY_MS);
                 }
                 Workload::Store => self.settle_store(300 * MS),
-                Workload::Placement | Workload::Readiness | Workload::Liveness | Workload::Transfers => {}
+                Workload::Placement
+                | Workload::Links
+                | Workload::Readiness
+                | Workload::Liveness
+                | Workload::Transfers => {}
                 Workload::Backups => {
                     self.until("every voter has a backup of this generation", 30 * SECOND, |harness| {
                         let generation = harness.leader_state().map(|state| state.generation().0);

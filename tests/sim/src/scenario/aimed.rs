@@ -51,6 +51,7 @@ pub const ALL: &[Scenario] = &[
     super::pair::ALONE,
     super::pair::SWITCHED_OFF,
     super::pair::INTERRUPTED,
+    super::links::SILENT_PORTS,
     super::recovery::REHEARSAL,
     capabilities::ALL_WORKLOADS,
     super::liveness::RANDOM,

@@ -10,6 +10,7 @@
 //! - If the session cannot be renewed, servers get the stop signal one stop budget before their deadline. The kernel
 //!   kills what remains at the deadline (`stop-in-time`).
 
+mod clients;
 mod messages;
 mod orders;
 mod outcomes;
@@ -129,7 +130,9 @@ impl Reconciler {
             Input::Drained(server, token) => self.server(&server).on_drained(token),
             Input::Prepared { server, token, failure } => self.server(&server).on_prepared(machine, token, failure),
             Input::ScanDue => self.scan_clients(),
-            Input::Clients(server, token, clients) => self.server(&server).on_clients(token, clients),
+            Input::Clients(found) => {
+                found.into_iter().for_each(|(server, token, open)| self.server(&server).on_clients(now, token, open));
+            }
             Input::AllDead => {
                 let running = self.records.values_mut().filter(|record| matches!(record.phase, Phase::Running(_)));
                 running.for_each(|record| record.phase = Phase::Idle);
@@ -231,9 +234,10 @@ impl Reconciler {
         let scans = self.instances().filter_map(|(name, instance)| {
             let tickled = instance.spec.addresses.iter().filter(|address| address.tickle);
             let ips: Vec<_> = tickled.filter_map(|address| address.ip.parse().ok()).collect();
-            (!ips.is_empty()).then(|| Effect::Spawn(Step::ScanClients(name.clone(), instance.token, ips)))
+            (!ips.is_empty()).then(|| (name.clone(), instance.token, ips))
         });
-        self.effects = scans.collect();
+        let scans: Vec<_> = scans.collect();
+        self.effects.extend((!scans.is_empty()).then_some(Effect::Spawn(Step::ScanClients(scans))));
     }
 
     /// Returns the new effects, after a check of the invariants that they alone show.

@@ -8,12 +8,11 @@ use leaseward_machine::supervisor::Phase;
 use leaseward_machine::{Adopted, Error, SupervisorEvent, SupervisorEventKind};
 use leaseward_os::TaskSet;
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::limits::CLIENTS_KEPT_MAX;
-use leaseward_state::server::{Connection, ServerSpec};
+use leaseward_state::server::ServerSpec;
 use leaseward_state::{Command, FencingToken, MachineName, ServerName};
 use leaseward_sync::member::Report;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -30,8 +29,14 @@ use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::machine::readiness::Readiness;
 use crate::machine::reporter::Reporter;
 
-/// How often the connections to floating addresses are listed.
+/// The shortest pause between two listings of the connections to floating addresses.
 const CLIENTS_EVERY: Duration = Duration::from_secs(3);
+
+/// On a busy host, the pause is this many times as long as the listing, which thus takes at most 2% of a processor.
+const CLIENTS_PAUSE_FACTOR: u32 = 50;
+
+/// The longest pause, in case a listing had to wait for a thread.
+const CLIENTS_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// What outlasts a [`ServerLoop`].
 pub struct LoopContext<'a, S> {
@@ -63,7 +68,9 @@ pub struct ServerLoop<'a, S> {
     status: watch::Receiver<SessionStatus>,
     views: watch::Receiver<MachineView>,
     next_pass: Instant,
-    client_scans: Interval,
+    next_scan: Instant,
+    /// When the listing of connections began, while it runs.
+    scanning_since: Option<Instant>,
     /// The effects that run in the background.
     steps: TaskSet<Option<Input>>,
     /// The tasks that probe the addresses of the servers for which this machine has prepared.
@@ -83,7 +90,7 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
         let configure = {
             let supervisor = supervisor.clone();
             move |view: &MachineView| {
-                let specs = view.orders.iter().filter_map(|order| order.action.spec());
+                let specs = view.orders.iter().filter_map(|order| Some((&order.server, order.action.spec()?)));
                 supervisor.set_address_settings(&specs.collect::<Vec<_>>());
             }
         };
@@ -102,15 +109,15 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
         helpers.spawn(held_mounts::follow(reporter, supervisor.clone(), views.clone()));
         helpers.spawn(extend_deadlines(supervisor.clone(), keepalive.session_status()));
 
-        let (now, mut client_scans) = (Instant::now(), interval(CLIENTS_EVERY));
-        client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let now = Instant::now();
         Self {
             context,
             reconciler: Reconciler::new(machine.clone(), keepalive.session(), adopted, now),
             status: keepalive.session_status(),
             views,
             next_pass: now,
-            client_scans,
+            next_scan: now,
+            scanning_since: None,
             steps: TaskSet::new(),
             address_watches: BTreeMap::new(),
             profile_sent: None,
@@ -152,12 +159,17 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
             _ = self.status.changed() => None,
             Ok(()) = self.views.changed() => Some(Input::View(self.views.borrow_and_update().clone())),
             Some(event) = self.context.events.recv() => Some(Input::Event(self.describe(event))),
-            // The next scan repeats a list of clients, so it leaves room for reports that are sent only once.
             Some(step) = self.steps.join_next() => step.ok().flatten().filter(|input| {
-                let reports = self.context.reports;
-                !matches!(input, Input::Clients(..)) || reports.capacity() > reports.max_capacity() / 2
+                let (reports, Input::Clients(_)) = (self.context.reports, input) else { return true };
+                let cost = self.scanning_since.take().map(|since| since.elapsed()).unwrap_or_default();
+                self.next_scan = Instant::now() + (cost * CLIENTS_PAUSE_FACTOR).clamp(CLIENTS_EVERY, CLIENTS_PAUSE_MAX);
+                // The next scan repeats a list of clients, so it leaves room for reports that are sent only once.
+                reports.capacity() > reports.max_capacity() / 2
             }),
-            _ = self.client_scans.tick() => Some(Input::ScanDue),
+            () = sleep_until(self.next_scan), if self.scanning_since.is_none() => {
+                self.next_scan = Instant::now() + CLIENTS_EVERY;
+                Some(Input::ScanDue)
+            }
             () = sleep_until(self.next_pass) => None,
         })
     }
@@ -293,14 +305,14 @@ impl<'a, S: Supervise> ServerLoop<'a, S> {
                     None
                 })
             }
-            Step::ScanClients(server, token, ips) => self.steps.spawn_blocking(move || {
-                let sockets = ips.into_iter().flat_map(|ip| supervisor.connections(ip));
-                let mut clients: Vec<_> = sockets.map(|(local, peer)| Connection { local, peer }).collect();
-                // Sorted, so that the same connections compare equal and are not reported again.
-                clients.sort_unstable();
-                clients.truncate(CLIENTS_KEPT_MAX);
-                Some(Input::Clients(server, token, clients))
-            }),
+            Step::ScanClients(servers) => {
+                self.scanning_since = Some(Instant::now());
+                self.steps.spawn_blocking(move || {
+                    let found = supervisor.connections(&Vec::from_iter(servers.iter().map(|(.., ips)| &ips[..])));
+                    let found = servers.into_iter().zip(found).map(|((server, token, _), open)| (server, token, open));
+                    Some(Input::Clients(found.collect()))
+                })
+            }
         };
     }
 }

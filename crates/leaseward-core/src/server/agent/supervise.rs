@@ -1,12 +1,12 @@
 //! What the agent needs of its machine. The supervisor provides it, and so does the simulation's model of a machine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use leaseward_machine::supervisor::ServerReport;
 use leaseward_machine::{BootInstant, Error, HeldMounts, StartOrder, StopMode, Supervisor};
-use leaseward_state::server::{Certificate, Exit, ServerSpec};
+use leaseward_state::server::{Certificate, Connection, Exit, ServerSpec};
 use leaseward_state::{Failure, FencingToken, ServerName};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
@@ -87,12 +87,12 @@ pub trait Supervise: Clone + Send + Sync + 'static {
         async {}
     }
 
-    /// Returns both ends of each connection to an address. Blocks.
-    fn connections(&self, _ip: IpAddr) -> Vec<(SocketAddr, SocketAddr)> {
+    /// Returns some of the connections to each group of addresses. Blocks.
+    fn connections(&self, _groups: &[&[IpAddr]]) -> Vec<Vec<Connection>> {
         Vec::new()
     }
 
-    fn set_address_settings(&self, _specs: &[&ServerSpec]) {}
+    fn set_address_settings(&self, _specs: &[(&ServerName, &ServerSpec)]) {}
 
     fn is_miss_tolerated(&self, _server: &ServerName) -> bool {
         false
@@ -190,12 +190,12 @@ impl Supervise for Supervisor {
         self.monitor_for_failover(spec).await;
     }
 
-    fn connections(&self, ip: IpAddr) -> Vec<(SocketAddr, SocketAddr)> {
-        leaseward_machine::address::connections(ip).unwrap_or_default()
+    fn connections(&self, groups: &[&[IpAddr]]) -> Vec<Vec<Connection>> {
+        leaseward_machine::address::connections(groups)
     }
 
-    fn set_address_settings(&self, specs: &[&ServerSpec]) {
-        self.set_address_settings(specs);
+    fn set_address_settings(&self, specs: &[(&ServerName, &ServerSpec)]) {
+        self.addresses().set_settings(specs);
     }
 
     fn is_miss_tolerated(&self, server: &ServerName) -> bool {

@@ -1,5 +1,5 @@
 //! Guards the systemd units of the servers that this machine could run, looks for mounts and repairs of their disks,
-//! and reports on both.
+//! and reports on both. The same poll names the floating addresses whose links the machine tests.
 //!
 //! Invariants:
 //! - A guard is removed only on a current response that lacks its server. An unreachable cluster removes none.
@@ -42,6 +42,7 @@ pub(super) async fn follow(
     let fetch = async {
         while let Some(new) = polls.next(UnitsPoll(reporter.machine.clone())).await {
             supervisor.inherit_timeouts(&new);
+            supervisor.addresses().set_expected(&new.addresses);
             publish.send_if_modified(|old| old.replace(new) != *old);
         }
     };

@@ -13,7 +13,8 @@ use leaseward_state::{MachineName, ServerName, standby};
 
 use super::standby::StandbyCheckFile;
 use super::{
-    CheckFile, CheckKind, ContextFile, LimitsFile, ManagerFile, MountFile, RestartFile, ServerFile, VipFile, resources,
+    CheckFile, CheckKind, ContextFile, LimitsFile, ManagerFile, MountFile, RestartFile, RouteFile, ServerFile, VipFile,
+    resources,
 };
 use crate::model::toml_file::read_spec;
 use crate::model::{Duration, Fence, Problem};
@@ -120,6 +121,7 @@ impl ServerFile {
                 .to_policy(kind == ServerKind::ResourcesOnly && self.unit.is_none())?,
             priority: self.priority,
             addresses: self.vips.iter().map(VipFile::to_address).collect::<Result<_, _>>()?,
+            routes: self.routes.iter().map(RouteFile::to_route).collect::<Result<_, _>>()?,
             mounts: self.mounts.iter().map(MountFile::to_mount).collect::<Result<_, _>>()?,
             hooks: resources::to_hooks(
                 &self.hooks,
@@ -154,6 +156,13 @@ impl ServerFile {
             spec.unprobed.extend((vip.probe == Some(false)).then_some(ip));
             spec.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
         }
+        for vip in &self.vips {
+            let (ip, prefix) = vip.parse_ip()?;
+            if (prefix, vip.probe == Some(false)) != (spec.prefixes.get(&ip).copied(), spec.unprobed.contains(&ip)) {
+                return Err(invalid(format!("`vips`: give {ip} the same prefix and `probe` on each interface")));
+            }
+        }
+        spec.check_routes().map_err(invalid)?;
 
         check_grace(&spec)?;
         self.unit.iter().try_for_each(|unit| check_unit(unit, &spec)).map_err(invalid)?;
@@ -201,6 +210,7 @@ impl ServerFile {
             priority: spec.priority,
             config: spec.needs_sets.clone(),
             vips: spec.addresses.iter().map(vip).collect(),
+            routes: spec.routes.iter().map(RouteFile::from_route).collect(),
             mounts: spec.mounts.iter().map(MountFile::from_mount).collect(),
             hooks: resources::from_hooks(&spec.hooks),
             limits: LimitsFile::from_limits(spec.limits),

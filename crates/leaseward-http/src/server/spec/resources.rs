@@ -19,7 +19,7 @@ const MIB: u64 = 1 << 20;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VipFile {
-    /// IPv4 or IPv6. With a prefix, as in `10.9.0.1/24`, the machine also gets a route to that subnet.
+    /// IPv4 or IPv6. With a prefix, as in `10.9.0.1/24`, the machine also joins that subnet.
     #[schema(example = "10.0.0.51")]
     pub(crate) ip: String,
     /// The network interface. Default: longest match in `machine.interfaces`, then in the interfaces' subnets.

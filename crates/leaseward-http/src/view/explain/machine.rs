@@ -147,6 +147,7 @@ fn restrictions(explanation: &mut Explanation, state: &State, name: &MachineName
         for link in state.service_faults(name, report).values() {
             explanation.because(format!("a service network has a fault: {link}"));
         }
+        state.untested_links(name, report).values().for_each(|link| explanation.fact("untested", link.to_string()));
         report.alerts.iter().for_each(|alert| explanation.fact("alert", alert));
     }
 }

@@ -23,8 +23,8 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
+use super::Owner;
 use super::leftovers::gather_records;
-use super::{ADDRESSES, Owner};
 use crate::error::{Error, io_error};
 use crate::files::{
     ExitRecord, Files, LiveRecord, {self},
@@ -277,7 +277,7 @@ fn remove_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
     if fs::read(&path).is_ok_and(|known| known == boot_id.as_bytes()) {
         return Ok(());
     }
-    let records = fs::read_dir(run_dir)?.chain(fs::read_dir(run_dir.join(ADDRESSES)).into_iter().flatten());
+    let records = fs::read_dir(run_dir)?.chain(fs::read_dir(run_dir.join(files::ADDRESSES_DIR)).into_iter().flatten());
     for entry in records {
         let path = entry?.path();
         let is_record = path.extension().is_some_and(|suffix| files::RECORDS.iter().any(|known| suffix == *known));

@@ -12,6 +12,7 @@ use crate::extension::resolve_extension;
 use crate::feature::PROOFS;
 use crate::format::server_extension::ServerExtension;
 use crate::limits::SERVERS_MAX;
+use crate::machine::apply::expected_addresses_changed;
 use crate::name::ServerName;
 use crate::refusal::{Refusal, check_version};
 use crate::server::{Placement, Server, ServerSpec};
@@ -59,6 +60,7 @@ pub(crate) fn put_server(
         None => new_server(state, spec.clone()),
     };
     let machine = server.assignment().map(|assignment| assignment.machine.clone());
+    let had_addresses = existing.is_some_and(|server| !server.spec.addresses.is_empty());
 
     // The new spec may have removed the cause, so a server that is retried starts afresh.
     if state.servers.retries.remove(name).is_some() {
@@ -84,6 +86,9 @@ pub(crate) fn put_server(
     write_record(state, name, Some(server));
     if let Some(machine) = machine {
         state.machines.orders_changed(&machine, state.revision());
+    }
+    if had_addresses || !spec.addresses.is_empty() {
+        expected_addresses_changed(state);
     }
     events.push(Event::ServerDefined { server: name.clone(), version });
 
@@ -119,8 +124,12 @@ pub(crate) fn remove_server(
         });
     }
 
+    let had_addresses = !server.spec.addresses.is_empty();
     instances::remove_all(state, name, events)?;
     delete_server(state, name, events);
+    if had_addresses {
+        expected_addresses_changed(state);
+    }
     Ok(Reply::Done)
 }
 

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use crate::feature::ADDRESS_PREFIXES;
+use crate::feature::{ADDRESS_PREFIXES, GATEWAYS};
 use crate::limits::SPEC_BYTES_MAX;
 use crate::name::ServerName;
 use crate::refusal::Refusal;
-use crate::server::{ManagerKind, ServerSpec};
+use crate::server::{FloatingAddress, ManagerKind, ServerSpec};
 use crate::standby::spec::CheckKind;
 use crate::state::State;
 
@@ -28,12 +28,15 @@ pub(super) fn check_addresses(state: &State, name: &ServerName, spec: &ServerSpe
     }
 
     // Only the server's lease keeps an address on one machine, so two servers cannot share one.
-    // A program's command may spell an IPv6 address in any way. Earlier releases compare only the text.
-    let parse = |ip: &str| ip.parse::<IpAddr>().ok().filter(|_| state.feature_level() >= ADDRESS_PREFIXES);
-    let is_same = |a: &str, b: &str| a == b || parse(a).is_some_and(|a| Some(a) == parse(b));
+    let parse = |address: &FloatingAddress| address.ip.parse::<IpAddr>().ok();
+    let collide = |a: &FloatingAddress, b: &FloatingAddress| match state.feature_level() {
+        GATEWAYS.. => a.collides_with(b),
+        ADDRESS_PREFIXES.. => a.ip == b.ip || parse(a).is_some() && parse(a) == parse(b),
+        _ => a.ip == b.ip,
+    };
     for (i, address) in spec.addresses.iter().enumerate() {
-        let has_address = |spec: &ServerSpec| spec.addresses.iter().any(|other| is_same(&other.ip, &address.ip));
-        if spec.addresses[..i].iter().any(|other| is_same(&other.ip, &address.ip)) {
+        let has_address = |spec: &ServerSpec| spec.addresses.iter().any(|other| collide(other, address));
+        if spec.addresses[..i].iter().any(|other| collide(other, address)) {
             return Err(Refusal::Invalid(format!("address {} is listed twice", address.ip)));
         }
         let mut others = state.servers().filter(|(other, _)| *other != name);
@@ -87,7 +90,7 @@ pub(super) fn check_preemptible(spec: &ServerSpec) -> Result<(), Refusal> {
 }
 
 pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {
-    spec.check_readable().map_err(Refusal::Invalid)?;
+    spec.check_readable().and_then(|()| spec.check_routes()).map_err(Refusal::Invalid)?;
     if spec.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {
         return Err(Refusal::Invalid("a server needs a command".into()));
     }
@@ -105,28 +108,37 @@ pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::{Announce, FloatingAddress};
+    use crate::server::Announce;
     use crate::{ClusterMillis, Command, Entry, Reply, Term, UnixMillis};
+
+    /// Defines a server for each address, and returns which of them are refused.
+    fn refused<const N: usize>(level: u32, addresses: [(&str, Option<&str>); N]) -> [bool; N] {
+        let mut state = State::at_level(level);
+        addresses.map(|(ip, interface)| {
+            let (mut spec, announce) = (ServerSpec::new(vec!["/bin/true".to_owned()]), Announce::BeforeStart);
+            let (ip, interface) = (ip.into(), interface.map(Into::into));
+            spec.addresses.push(FloatingAddress { ip, interface, announce, tickle: false, network_fence: false });
+            let server = format!("s{}", state.revision().0).parse().unwrap();
+            let put = Command::PutServer { server, spec: spec.into(), if_version: None };
+            let (revision, request) = (state.revision().next(), put.into());
+            let entry = Entry { revision, term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request };
+            matches!(state.apply(&entry).reply, Reply::Refused(_))
+        })
+    }
 
     #[test]
     fn two_spellings_of_one_address_conflict_once_every_node_compares_them() {
-        for level in [ADDRESS_PREFIXES - 1, ADDRESS_PREFIXES] {
-            let mut state = State::at_level(level);
-            let refused = [("a", "fd00::a"), ("b", "fd00::b"), ("c", "FD00:0::A")].map(|(name, ip)| {
-                let (mut spec, announce) = (ServerSpec::new(vec!["/bin/true".to_owned()]), Announce::BeforeStart);
-                spec.addresses.push(FloatingAddress {
-                    ip: ip.into(),
-                    interface: None,
-                    announce,
-                    tickle: false,
-                    network_fence: false,
-                });
-                let put = Command::PutServer { server: name.parse().unwrap(), spec: spec.into(), if_version: None };
-                let (revision, request) = (state.revision().next(), put.into());
-                let entry = Entry { revision, term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request };
-                matches!(state.apply(&entry).reply, Reply::Refused(_))
-            });
-            assert_eq!(refused, [false, false, level == ADDRESS_PREFIXES]);
+        for level in [ADDRESS_PREFIXES - 1, ADDRESS_PREFIXES, GATEWAYS] {
+            let addresses = ["fd00::a", "fd00::b", "FD00:0::A"].map(|ip| (ip, None));
+            assert_eq!(refused(level, addresses), [false, false, level >= ADDRESS_PREFIXES]);
         }
+    }
+
+    #[test]
+    fn only_a_link_local_address_may_be_on_several_interfaces() {
+        let on_each = |ip| [Some("lan"), Some("dmz"), Some("lan"), None].map(|interface| (ip, interface));
+        assert_eq!(refused(GATEWAYS, on_each("fe80::1")), [false, false, true, true]);
+        assert_eq!(refused(GATEWAYS, on_each("fd00::1")), [false, true, true, true]);
+        assert_eq!(refused(GATEWAYS - 1, on_each("fe80::1")), [false, true, true, true]);
     }
 }

@@ -88,7 +88,7 @@ pub(crate) enum Input {
     },
     /// It is time to list the connections to floating addresses.
     ScanDue,
-    Clients(ServerName, FencingToken, Vec<Connection>),
+    Clients(Vec<(ServerName, FencingToken, Vec<Connection>)>),
     /// The result of [`Effect::CheckAllDead`], if they are.
     AllDead,
 }
@@ -132,5 +132,5 @@ pub(crate) enum Step {
     Drain(ServerName, FencingToken),
     Prepare(ServerName, FencingToken, Box<ServerSpec>),
     EndPreparation(ServerName),
-    ScanClients(ServerName, FencingToken, Vec<IpAddr>),
+    ScanClients(Vec<(ServerName, FencingToken, Vec<IpAddr>)>),
 }

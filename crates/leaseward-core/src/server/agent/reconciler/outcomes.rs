@@ -157,11 +157,10 @@ impl Server<'_> {
         self.effects.push(Effect::Report(Command::ReportPrepared { machine, server, token, lacking: failure }));
     }
 
-    pub(super) fn on_clients(&mut self, token: FencingToken, clients: Vec<Connection>) {
+    pub(super) fn on_clients(&mut self, now: Instant, token: FencingToken, open: Vec<Connection>) {
         if let Some(instance) = self.record.instance_mut().filter(|instance| instance.token == token)
-            && instance.clients.as_ref() != Some(&clients)
+            && let Some(clients) = instance.clients.update(now, open)
         {
-            instance.clients = Some(clients.clone());
             let (server, report) = (self.name.clone(), ServerReport::Clients(clients));
             self.effects.push(Effect::ReportIfRoom(Command::ReportServer { server, token, report }));
         }

@@ -19,10 +19,11 @@ use std::time::Duration;
 
 use leaseward_machine::Adopted;
 use leaseward_state::command::ServerReport;
-use leaseward_state::server::{Connection, ServerSpec, ServerStatus};
+use leaseward_state::server::{ServerSpec, ServerStatus};
 use leaseward_state::{Failure, FencingToken, Revision};
 use tokio::time::Instant;
 
+use super::clients::Clients;
 use crate::limits::ADOPTED_READY_TIMEOUT;
 use crate::server::agent::RETRY_AFTER;
 use crate::server::agent::sets::ConfigWait;
@@ -93,8 +94,7 @@ pub(super) struct Instance {
     /// The latest version whose addresses the supervisor was told to apply.
     pub(super) address_version: Option<u64>,
     pub(super) drain: Drain,
-    /// The client connections that were reported last.
-    pub(super) clients: Option<Vec<Connection>>,
+    pub(super) clients: Clients,
     pub(super) adoption: Option<Adoption>,
 }
 
@@ -187,7 +187,7 @@ impl Instance {
             has_address_hook,
             address_version: None,
             drain: Drain::NotBegun,
-            clients: None,
+            clients: Clients::default(),
             adoption: None,
         }
     }
