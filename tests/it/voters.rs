@@ -9,7 +9,7 @@ use std::time::Duration;
 use leaseward_tests::relay::{Link, Source};
 use leaseward_tests::site::Site;
 use leaseward_tests::stamps::boot_ns;
-use leaseward_tests::{Lab, Plan, binary, eventually, free_port};
+use leaseward_tests::{Lab, Plan, Wait, binary, eventually, free_port};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -71,24 +71,31 @@ async fn only_vote_of_a_pair_leaves_a_host_that_is_drained_or_shut_down() {
     site.join("n2", "voter").await;
     let on = |name: &str, command: &str| format!("leaseward --addr unix:{name}/agent.sock {command}");
 
-    // A loaded machine may need a second attempt to catch up.
-    site.until(&on("n2", "machine drain n1")).await;
+    // On a loaded machine, the standby may respond too late for an attempt.
+    site.until(&on("n2", "machine drain n1 -m patch")).await;
     site.kill("n1");
     site.works(&on("n2", "kv put drained n1"));
     site.works(&on("n2", "machine resume n1"));
-    site.fails(&on("n2", "machine drain n2"), "node n2 keeps the cluster's only vote: node n1 is unreachable");
+    site.fails(&on("n2", "machine drain n2 -m patch"), "node n2 keeps the cluster's only vote: node n1 is unreachable");
 
-    site.start("n1");
-    site.until(&on("n1", "kv get drained")).await;
-    site.until(&on("n1", "node transfer-leader --to n1")).await;
-    site.stop("n1");
-    site.works(&on("n2", "kv put stopped n1"));
+    let mut wait = Wait::start();
+    loop {
+        site.start("n1");
+        site.until(&on("n1", "node transfer-leader --to n1")).await;
+        site.stop("n1");
+        if site.run(&on("n2", "--timeout 10s kv put stopped n1")).is_ok() {
+            break;
+        }
+        assert!(wait.again().await, "n1 does not hand over its vote when it stops");
+    }
     site.until(&on("n2", "events --for cluster | grep 'n1 handed the only vote to n2'")).await;
 
-    // The last host to stop keeps the vote.
+    // The last host to stop keeps the vote, and the other one waits for it.
     site.stop("n2");
+    site.start("n1");
+    site.until(&on("n1", "status | grep 'voter n2 is unreachable'")).await;
     site.start("n2");
-    site.until(&on("n2", "kv get stopped")).await;
+    site.until(&on("n1", "kv get stopped")).await;
 }
 
 /// Acquires a lease permanently, and returns its token: a write that was acknowledged to a client.

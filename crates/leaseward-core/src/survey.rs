@@ -85,9 +85,8 @@ impl SurveyedNode {
 impl Survey {
     /// Asks all nodes at the same time. It needs no leader.
     pub async fn take(replica: &Replica) -> Self {
-        let status = replica.status();
         let mut probes = TaskSet::new();
-        let (leader, membership) = (status.leader, status.membership);
+        let (leader, membership) = (replica.status().leader, replica.shown_membership());
         for (id, info) in membership.nodes {
             let (replica, leads) = (replica.clone(), leader == Some(id));
             let votes = votes(&membership.voters, id);

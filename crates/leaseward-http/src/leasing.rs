@@ -12,7 +12,7 @@ use crate::model::{DatabaseProblem, Leasing, Problem};
 /// Returns this node's own view of the backend, without contacting its peers.
 pub(crate) fn local(replica: &Replica, state: &State) -> Leasing {
     let (own, (warnings, survived)) = (replica.leasing(), database_risks(replica, state));
-    let voters = replica.status().membership.voters.iter().map(std::collections::BTreeSet::len).min().unwrap_or(1);
+    let voters = replica.shown_membership().voters.iter().map(std::collections::BTreeSet::len).min().unwrap_or(1);
     Leasing {
         backend: own.backend.to_string(),
         voters_needed: replica.voters_needed(voters),

@@ -62,10 +62,11 @@ use crate::replica::certificates::Certificates;
 use crate::replica::forward::Forwarder;
 use crate::replica::health::Health;
 use crate::replica::local::LocalNode;
-use crate::replica::membership::Members;
 use crate::replica::membership::readiness::NotReadyReason;
+use crate::replica::membership::{Members, handover};
 use crate::replica::rpc::PeerServer;
 use crate::replica::view::NodeView;
+use crate::stored::Membership;
 use crate::tls::Tls;
 use crate::types::{NodeId, NodeInfo};
 
@@ -222,6 +223,20 @@ impl Replica {
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         self.parts.health.status()
+    }
+
+    /// Returns the membership as people should see it. A node that waits for its peers shows the voters that it waits
+    /// for. During a handover of the only vote, both nodes are voters, because the cluster needs both.
+    #[must_use]
+    pub fn shown_membership(&self) -> Membership {
+        let mut membership = match self.parts.view.core() {
+            Some(_) => self.status().membership,
+            None => self.parts.view.membership_at_start().clone(),
+        };
+        if let Some((from, to)) = handover::in_progress(&membership) {
+            membership.voters = vec![[from, to].into()];
+        }
+        membership
     }
 
     /// Completes once the log writer and the apply loop have each shown that they are idle or advancing. It needs no

@@ -56,6 +56,7 @@ pub(crate) struct NodeView {
     core: OnceLock<Core>,
     wakeups: Wakeups,
     log_store: LogStore,
+    membership_at_start: Membership,
     published: watch::Receiver<Published>,
     node: Arc<LocalNode>,
 }
@@ -69,7 +70,8 @@ impl NodeView {
     ) -> Self {
         let (wakeups, log_store) = (opened.machine.wakeups(), opened.log.clone());
         let (leader_contact, freshness, core) = Default::default();
-        Self { peer_acks, leader_contact, freshness, core, wakeups, log_store, published, node }
+        let membership_at_start = opened.membership.clone();
+        Self { peer_acks, leader_contact, freshness, core, wakeups, log_store, membership_at_start, published, node }
     }
 
     /// Returns the consensus core, which starts after the startup check has passed.
@@ -184,6 +186,11 @@ impl NodeView {
             Some(core) => core.log.metrics().borrow().membership_config.membership().into(),
             None => self.current().applied.membership.membership.clone(),
         }
+    }
+
+    /// Returns the newest membership that was on the disk when the node started. The stored state may lag behind it.
+    pub(crate) fn membership_at_start(&self) -> &Membership {
+        &self.membership_at_start
     }
 
     /// Returns how much longer than on a LAN a request may take for each commit or round that it waits for.

@@ -30,7 +30,7 @@ fn setup() -> Setup {
     Setup { voters: 2, backend: Backend::RaftPair, ttl: Duration::from_secs(3), ..full_cluster() }
 }
 
-/// Each host is drained and switched off, and then each is shut down without a drain. No session ends.
+/// Each host is drained and switched off, and then each is shut down without a drain. Servers run throughout.
 fn patched(harness: &mut Harness) {
     harness.checker.keep_sessions(true);
     for is_drained in [true, true, false, false] {
@@ -44,6 +44,9 @@ fn patched(harness: &mut Harness) {
         }
         harness.crash(voter, true);
         harness.run_for(4 * SECOND);
+        harness.until("servers run while the host is off", 5 * MS, |harness| {
+            harness.checker.executing() == harness.setup.servers
+        });
         harness.boot(voter);
         set_drained(harness, voter, false);
     }
@@ -98,6 +101,10 @@ fn switched_off(harness: &mut Harness) {
             if harness.poll_until(3 * SECOND, |harness| harness.leader().is_some()) {
                 harness.checker.violated(harness.world.now, "the host without the vote leads alone");
             }
+            harness.until("it shows the voter that it waits for", 5 * MS, |harness| {
+                let shown = harness.replica(1 - last).map(|replica| replica.shown_membership()).unwrap_or_default();
+                shown.voters.iter().flatten().any(|id| shown.nodes[id].name == format!("m{last}"))
+            });
         }
         harness.boot(last);
         harness.until("the host with the vote leads", 5 * SECOND, |harness| sole_voter(harness) == Some(last));

@@ -72,7 +72,7 @@ impl Obstacle {
 }
 
 /// Returns the old and the new voter, while the only vote is being handed over.
-pub(super) fn in_progress(membership: &Membership) -> Option<(NodeId, NodeId)> {
+pub(crate) fn in_progress(membership: &Membership) -> Option<(NodeId, NodeId)> {
     let [from, to] = &membership.voters[..] else { return None };
     from.first().copied().zip(to.first().copied()).filter(|_| from.len() == 1 && to.len() == 1)
 }
