@@ -1,6 +1,7 @@
 //! Applies the files of `config/examples` with the real programs, changing only the paths of the databases.
 
 mod fence;
+mod firewall;
 mod hooks;
 mod replicas;
 
