@@ -2,7 +2,8 @@
 //!
 //! `lines` removes comments and expands includes, definitions and conditions. `tree` turns the lines into blocks, and
 //! `config` reads those into one machine's instances. `merge` joins the instances of all machines into servers, whose
-//! `checks` and `hooks` come from the tracked and the notify scripts. `weights` finds the tests whose weight matters.
+//! `checks` and `hooks` come from the tracked and the notify scripts. `weights` finds the tests whose weight matters,
+//! and `routes` reads `virtual_routes`.
 
 mod checks;
 mod command;
@@ -12,6 +13,7 @@ mod hooks;
 mod keywords;
 mod lines;
 mod merge;
+mod routes;
 mod test;
 mod tree;
 mod view;
@@ -109,6 +111,12 @@ pub fn import_keepalived(machines: &[Machine], includes: &mut dyn Includes) -> R
             .note(format!("the machines are {pairs}; if the cluster has other names, pass each file as NAME=FILE"));
     }
     let servers = merge::servers(&configs, &mut directives);
+    if servers.iter().any(|server| !server.vips.is_empty()) {
+        directives.note(
+            "VRRP's advertisements also tested the link. Each agent instead asks its neighbours there, by ARP or \
+             neighbour discovery. If `leaseward status` reports a link that it cannot test, set `machine.gateways`",
+        );
+    }
     Ok(directives.finish(&servers, gaps::UNKNOWN))
 }
 

@@ -32,5 +32,8 @@ pub(crate) const MACHINE_NAME_BYTES_MAX: usize = 64;
 /// The imported text in one spec. A stored spec holds 64 KiB, and escapes can make text six times as long.
 pub(crate) const TEXT_BYTES_MAX: usize = 10_000;
 
+/// The routes that one spec may have.
+pub(crate) const ROUTES_MAX: usize = 256;
+
 /// The reasons in one spec's `todo`. The report has all of them.
 pub(crate) const TODO_MAX: usize = 20;

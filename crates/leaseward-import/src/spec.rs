@@ -37,9 +37,8 @@ pub(crate) struct Server {
     pub(crate) stop_grace: Option<Millis>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) vips: Vec<Vip>,
-    /// The prefix lengths of those `vips` that have one.
-    #[serde(skip)]
-    pub(crate) prefixes: BTreeMap<IpAddr, u8>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) routes: Vec<Route>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) mounts: Vec<Mount>,
     pub(crate) ocf: Option<Ocf>,
@@ -53,8 +52,34 @@ pub(crate) struct Server {
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Vip {
-    pub(crate) ip: IpAddr,
+    pub(crate) ip: Cidr,
     pub(crate) interface: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(crate) struct Route {
+    pub(crate) to: Cidr,
+    pub(crate) via: Option<IpAddr>,
+    pub(crate) interface: Option<String>,
+    pub(crate) source: Option<IpAddr>,
+    pub(crate) table: Option<u32>,
+    pub(crate) metric: Option<u32>,
+}
+
+/// An address, written with the length of its prefix if it has one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Cidr {
+    pub(crate) ip: IpAddr,
+    pub(crate) prefix: Option<u8>,
+}
+
+impl Serialize for Cidr {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self.prefix {
+            Some(prefix) => to.collect_str(&format_args!("{}/{prefix}", self.ip)),
+            None => to.collect_str(&self.ip),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -132,10 +157,7 @@ const TODO_HEADER: &str =
 
 impl Server {
     pub(crate) fn to_toml(&self) -> String {
-        let mut keys = toml::to_string(self).expect("TOML has every type of a spec");
-        for (ip, prefix) in &self.prefixes {
-            keys = keys.replacen(&format!("[[vips]]\nip = \"{ip}\""), &format!("[[vips]]\nip = \"{ip}/{prefix}\""), 1);
-        }
+        let keys = toml::to_string(self).expect("TOML has every type of a spec");
         if self.todo.is_empty() {
             return keys;
         }

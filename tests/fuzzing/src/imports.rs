@@ -50,7 +50,9 @@ pub(crate) fn keepalived_seeds() -> Vec<Vec<u8>> {
                     vrrp_track_process p {\nprocess /bin/a b\ndelay 2\n}\nvrrp_instance A {\ntrack_process { p }\n\
                     notify_master \"/bin/a \\x41 'b c'\" nobody\n}\n\x0c\
                     vrrp_instance V${N} {\n$BODY\nvirtual_ipaddress { fd00::${N}/64 }\n}\n";
-    [include_str!("../../import/m1.conf"), pair, expanded].map(Vec::from).into()
+    [include_str!("../../import/m1.conf"), include_str!("../../import/firewall.conf"), pair, expanded]
+        .map(Vec::from)
+        .into()
 }
 
 pub(crate) fn pacemaker_seeds() -> Vec<Vec<u8>> {

@@ -67,12 +67,7 @@ fn choose(mut lists: Vec<Vec<Test>>, keys: &'static str, bytes: &mut usize, dire
 /// Returns the tests of one machine.
 fn tests(server: &str, view: &View<'_>, directives: &mut Directives) -> Vec<Test> {
     // The agent already watches the links of the addresses.
-    let is_watched = |name: &str| {
-        view.instances
-            .iter()
-            .flat_map(|instance| &instance.addresses)
-            .any(|address| address.interface.as_deref() == Some(name))
-    };
+    let is_watched = |name: &str| view.addresses().any(|address| address.interface.as_deref() == Some(name));
     let mut tests = Vec::new();
 
     let link_trackers = view.instances.iter().filter(|instance| instance.tracks_interface);

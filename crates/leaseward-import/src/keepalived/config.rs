@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use leaseward_state::server::is_link_local;
+
 use super::tree::Directive;
-use super::{command, gaps, keywords};
+use super::{command, gaps, keywords, routes};
 use crate::input::{FIX_CORRECT, FIX_RENDER, ImportError, is_placeholder};
 use crate::report::{Directives, Id};
-use crate::spec::{floating_ip, is_interface};
+use crate::spec::{Route, floating_ip, is_interface};
 
 /// The priority of a machine that owns the addresses. It always preempts, and keepalived ignores its weights.
 pub(super) const OWNER: u8 = 255;
@@ -120,6 +122,13 @@ pub(super) struct Address {
     pub(super) interface: Option<String>,
 }
 
+impl Address {
+    /// Returns what tells it from other addresses. A link-local one may be on several interfaces.
+    pub(super) fn identity(&self) -> (IpAddr, Option<&str>) {
+        (self.ip, self.interface.as_deref().filter(|_| is_link_local(self.ip)))
+    }
+}
+
 pub(super) struct Instance {
     pub(super) block: Block,
     pub(super) router_id: Option<u64>,
@@ -130,6 +139,7 @@ pub(super) struct Instance {
     /// How long the machine waits before it takes over from one of lower priority, unless it never does.
     pub(super) preempts_after_ms: Option<u64>,
     pub(super) addresses: Vec<Address>,
+    pub(super) routes: Vec<(Id, Route)>,
     pub(super) source: Option<IpAddr>,
     /// The `unicast_peer` block, and the number of other machines in it.
     pub(super) peers: Option<(Id, usize)>,
@@ -283,6 +293,7 @@ impl Reader<'_> {
             priority: 0,
             preempts_after_ms: None,
             addresses: Vec::new(),
+            routes: Vec::new(),
             source: None,
             peers: None,
         };
@@ -341,6 +352,7 @@ impl Reader<'_> {
                         instance.addresses.push(self.address(line)?);
                     }
                 }
+                "virtual_routes" => instance.routes.extend(self.routes(directive)?),
                 "unicast_src_ip" | "mcast_src_ip" => {
                     instance.source = directive.value().and_then(floating_ip);
                     keywords::classify(directive, self.directives);
@@ -363,6 +375,10 @@ impl Reader<'_> {
         instance.preempts_after_ms = (preempts || must_preempt).then_some(delay_ms + 3 * advert_ms);
         for address in &mut instance.addresses {
             address.interface = address.interface.take().or(instance.interface.clone().map(|(_, name)| name));
+            if is_link_local(address.ip) && address.interface.is_none() {
+                let position = self.directives.position(address.id);
+                return Err(position.error("a link-local address needs an interface", FIX_CORRECT));
+            }
         }
         if let Some((_, count)) = &mut instance.peers {
             *count = peers.iter().filter(|peer| peer.is_none() || **peer != instance.source).count();
@@ -464,7 +480,8 @@ impl Reader<'_> {
             match option {
                 "dev" => address.interface = Some(self.interface(line, options.next())?),
                 "noprefixroute" => address.prefix = None,
-                "scope" if matches!(options.next(), Some("global" | "universe" | "0")) => {}
+                // The kernel derives the scope of an IPv6 address from the address.
+                "scope" if matches!(options.next(), Some("global" | "universe" | "0")) || ip.is_ipv6() => {}
                 // These have no effect on who answers for the address.
                 "label" | "brd" | "broadcast" | "preferred_lft" => _ = options.next(),
                 "no_track" | "-nodad" | "nodad" => {}
@@ -472,6 +489,19 @@ impl Reader<'_> {
             }
         }
         Ok(address)
+    }
+
+    fn routes(&mut self, block: &Directive) -> Result<Vec<(Id, Route)>, ImportError> {
+        self.list(block);
+        let mut found = Vec::new();
+        for line in &block.children {
+            line.words.iter().try_for_each(|word| self.refuse_placeholder(line, word))?;
+            match routes::read(&line.words) {
+                Ok(route) => found.push((line.id, route)),
+                Err(gap) => self.directives.needs_work(line.id, gap),
+            }
+        }
+        Ok(found)
     }
 
     fn block(&mut self, block: &Directive) -> Result<Block, ImportError> {

@@ -34,10 +34,10 @@ crate::report::gaps! {
         "Leaseward moves addresses, but does not configure IPVS",
         "keep keepalived with only these blocks, or run HAProxy behind the address",
         "how-to/load-balancer.md";
-    ROUTES:
-        "Leaseward does not move routes or rules",
-        "add them in a `post_start` hook, and delete them in `post_stop`",
-        "reference/hooks.md#steps";
+    RULES:
+        "Leaseward moves routes, but not rules",
+        "add the rules to each machine's own network configuration; a rule has no effect while its table is empty",
+        "how-to/from-keepalived.md#routes";
     STATIC:
         "Leaseward manages only what moves between machines",
         "move these to the machine's own network configuration",
@@ -68,15 +68,10 @@ crate::report::gaps! {
         "set `timing.lease_ttl` on each machine to the time that a backup should wait",
         "reference/server-spec.md#machine-loss";
     REFRESH:
-        "the agent announces an address for 1.5 s and then once a minute, so a neighbour that missed a move sends to \
-         the old machine for longer",
+        "the agent announces an address ever less often, and finally once a minute, so a neighbour that forgets it \
+         waits for longer",
         "if your network needs the repeats, run `arping -U` in a server that is `with` this one",
         "how-to/from-keepalived.md#differences";
-    LINK_POLLING:
-        "the agent relies on the kernel's link state, so the address stays on a dead link whose driver does not \
-         report it",
-        "if `ip link` does not show a pulled cable, set `machine.gateways`",
-        "reference/placement.md#gateway-probe";
     LINK_DELAY:
         "a link that is down for half a second loses its addresses, whatever these delays are",
         "check that a move after a short loss of the carrier is acceptable",
@@ -93,6 +88,37 @@ crate::report::gaps! {
         "Leaseward has no such script, FIFO, trap or D-Bus signal",
         "add a receiver with a command or a webhook",
         "how-to/monitoring.md#send-notifications";
+
+    BAD_ROUTE:
+        "the route is incomplete or invalid, so the spec lacks it",
+        "give it a subnet without host bits, and `via` or `dev`, all of one family; a link-local gateway needs both",
+        "how-to/from-keepalived.md#routes";
+    ROUTE_OPTION:
+        "the route has a type or an option that Leaseward lacks, such as `blackhole`, `nexthop`, `onlink` or `mtu`, so \
+         the spec lacks it",
+        "add it to `routes` without that, or to each machine's own network configuration; do not use hooks, because \
+         nothing restores their routes",
+        "how-to/from-keepalived.md#routes";
+    ROUTE_TABLE:
+        "the import does not know the number of this route's table, so the spec lacks the route",
+        "write the number from /etc/iproute2/rt_tables instead of the name, and import again",
+        "how-to/from-keepalived.md#routes";
+    ROUTE_SOURCE:
+        "the route's `src` is not a floating address of this server, so the spec has the route without it",
+        "check that the kernel's own choice of a source will do",
+        "how-to/from-keepalived.md#routes";
+    ROUTE_WITHOUT_ADDRESS:
+        "a route needs a floating address of its family in the same server, so the spec lacks it",
+        "add such an address and the route to the spec, or add the route to each machine's own network configuration",
+        "how-to/from-keepalived.md#routes";
+    SAME_ROUTE:
+        "an earlier route has the same destination, table and metric, so the spec lacks this one",
+        "give the routes different metrics, and import again",
+        "how-to/from-keepalived.md#routes";
+    TOO_MANY_ROUTES:
+        "a server has at most 256 routes, so the spec lacks this one",
+        "join routes into larger subnets, or use a routing daemon",
+        "how-to/from-keepalived.md#routes";
 
     ALONE:
         "only one of the files has this instance, so the server has no standby",
@@ -115,6 +141,10 @@ crate::report::gaps! {
          address if it has none of its own there",
         "on such a machine, give the subnet's interface in `machine.interfaces`",
         "reference/server-spec.md#floating-addresses";
+    LINK_LOCAL_INTERFACES:
+        "the preferred machine has this link-local address only on other interfaces, and the spec names those",
+        "give the interfaces the same names on all machines, and import again",
+        "how-to/from-keepalived.md#routers-and-firewalls";
     MIXED_PRIORITIES:
         "the instances of this sync group prefer different machines",
         "check the order of `candidates`",

@@ -9,6 +9,10 @@ use crate::limits::TEXT_BYTES_MAX;
 use crate::report::Directives;
 use crate::spec::{Hook, Server};
 
+const CONNTRACKD_NOTE: &str = "the hooks run conntrackd's primary-backup.sh, but no hook runs on a backup that boots. Set \
+    `StartupResync on` in the `Mode` block of each conntrackd.conf and enable conntrackd's unit, or a failback ends the \
+    open connections. If you have added to that script, see how-to/from-keepalived.md#notify-scripts in the manual";
+
 /// One script of a hook.
 struct Call<'a> {
     notify: &'a Notify,
@@ -29,7 +33,10 @@ pub(super) fn add(views: &[View<'_>], server: &mut Server, directives: &mut Dire
         for Call { notify, .. } in lists.iter().flatten() {
             // keepalived also runs these on a machine that starts as a backup, which is how a database learns that it
             // is no longer the primary. A command line does not tell such a script from one that sends a message.
-            if !is_start {
+            // conntrackd's script is known, and conntrackd can catch up by itself.
+            if conntrackd_state(notify).is_some() {
+                directives.note(CONNTRACKD_NOTE);
+            } else if !is_start {
                 directives.mark_unsafe(notify.id, gaps::MAY_SET_ROLE, server);
             } else if delegate(&notify.command).is_some() {
                 directives.needs_work(notify.id, gaps::ESCAPES);
@@ -51,7 +58,9 @@ fn calls<'a>(view: &View<'a>, is_start: bool, directives: &mut Directives) -> Ve
         if let Some(chosen) = scripts().min_by_key(|notify| notify.event) {
             for notify in scripts() {
                 directives.translated(notify.id, if is_start { "`hooks.post_start`" } else { "`hooks.post_stop`" });
-                if notify.command != chosen.command {
+                // conntrackd's `backup` does all that its `fault` does.
+                let is_included = conntrackd_state(chosen) == Some("backup") && conntrackd_state(notify).is_some();
+                if notify.command != chosen.command && !is_included {
                     directives.needs_work(notify.id, gaps::ONE_STOP_HOOK);
                 }
             }
@@ -67,6 +76,16 @@ fn calls<'a>(view: &View<'a>, is_start: bool, directives: &mut Directives) -> Ve
         }
     }
     calls
+}
+
+/// Returns the argument of the script that comes with conntrackd, if this is that script with the event's usual argument.
+fn conntrackd_state(notify: &Notify) -> Option<&str> {
+    let [script, state] = &notify.command[..] else { return None };
+    let is_usual = matches!(
+        (notify.event, state.as_str()),
+        (Event::Master, "primary") | (Event::Backup | Event::Fault | Event::Stop, "backup" | "fault")
+    );
+    (is_usual && script.contains("conntrack") && script.ends_with("/primary-backup.sh")).then_some(state.as_str())
 }
 
 /// Returns a hook that starts the scripts in the background.

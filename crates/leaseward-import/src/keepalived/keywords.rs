@@ -10,7 +10,7 @@ type Table<T> = &'static [(&'static str, T)];
 /// These are consulted first, so they are exceptions to the patterns in [`NOT_NEEDED`].
 const GAPS: Table<Gap> = &[
     ("virtual_server virtual_server_group lvs_sync_daemon lvs_timeouts SSL", gaps::LOAD_BALANCER),
-    ("virtual_routes virtual_rules", gaps::ROUTES),
+    ("virtual_rules", gaps::RULES),
     ("static_ipaddress static_routes static_rules track_group", gaps::STATIC),
     ("net_namespace vrf", gaps::NAMESPACE),
     ("use_vmac use_vmac_addr use_ipvlan", gaps::VIRTUAL_MAC),
@@ -18,8 +18,6 @@ const GAPS: Table<Gap> = &[
     ("vrrp_strict strict_mode", gaps::STRICT),
     ("down_timer_adverts vrrp_down_timer_adverts", gaps::FAILOVER_TIME),
     ("garp_master_refresh vrrp_garp_master_refresh garp_extra_if vrrp_garp_extra_if", gaps::REFRESH),
-    ("garp_master_delay vrrp_garp_master_delay", gaps::REFRESH),
-    ("linkbeat_*", gaps::LINK_POLLING),
     ("interface_up_down_delays", gaps::LINK_DELAY),
     ("enable_snmp_*", gaps::SNMP),
     ("track_src_ip track_file vrrp_track_file track_bfd bfd_instance", gaps::TRACKER),
@@ -47,6 +45,7 @@ const NOT_NEEDED: Table<&str> = &[
         "the agent announces each address itself",
     ),
     ("dynamic_interfaces default_interface", "the agent watches the links of the addresses itself"),
+    ("linkbeat_*", "the agent also notices a dead link by the silence of its neighbours"),
     ("accept", "the machine that has the address accepts packets for it"),
     ("promote_secondaries", "the agent removes an address without affecting the others"),
     ("init_fail", "a machine counts as healthy only after its check has passed"),
@@ -86,12 +85,11 @@ pub(super) fn classify(directive: &Directive, directives: &mut Directives) {
 /// Returns why a keyword of [`GAPS`] needs no work with this value, if it needs none.
 fn harmless_reason(directive: &Directive, gap: Gap) -> Option<&'static str> {
     match (gap, directive.value()) {
-        (gaps::ROUTES | gaps::STATIC, None) if directive.children.is_empty() => Some("the block is empty"),
+        (gaps::RULES | gaps::STATIC, None) if directive.children.is_empty() => Some("the block is empty"),
         (gaps::STRICT, Some("false" | "off" | "no")) | (gaps::FAILOVER_TIME, Some("3")) => Some("this is the default"),
         (gaps::REFRESH, _) => {
             let seconds: u32 = directive.words.last()?.parse().ok()?;
-            let default = if directive.keyword().ends_with("delay") { 5 } else { 0 };
-            (seconds <= default || seconds >= 60).then_some("the agent announces each address itself")
+            (seconds == 0 || seconds >= 60).then_some("the agent announces each address itself")
         }
         _ => None,
     }

@@ -1,16 +1,19 @@
 //! Joins the instances of all machines into servers.
 //!
-//! Invariant: an address belongs to one server, because instances that share one are joined.
+//! Invariant: an address belongs to one server, because instances that share one are joined. A link-local address
+//! counts once for each interface.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use leaseward_state::server::is_link_local;
+
 use super::config::{Config, Instance};
 use super::view::{View, report_differences};
-use super::{checks, gaps, hooks};
+use super::{checks, gaps, hooks, routes};
 use crate::report::Directives;
-use crate::spec::{Millis, Names, Server, Vip};
+use crate::spec::{Cidr, Millis, Names, Server, Vip};
 
 pub(super) fn servers(configs: &[Config], directives: &mut Directives) -> Vec<Server> {
     let mut names = Names::default();
@@ -34,6 +37,7 @@ pub(super) fn servers(configs: &[Config], directives: &mut Directives) -> Vec<Se
             server.command = Some(vec!["/bin/sleep".to_owned(), "infinity".to_owned()]);
         }
         checks::add(&views, &mut server, directives);
+        add_routes(&views, &mut server, directives);
         hooks::add(&views, &mut server, directives);
         servers.push(server);
     }
@@ -47,7 +51,7 @@ fn views_by_server(configs: &[Config]) -> Vec<Vec<View<'_>>> {
     #[derive(PartialEq, Eq, PartialOrd, Ord)]
     enum Shared<'a> {
         Identity(&'a str, Option<u64>),
-        Address(IpAddr),
+        Address((IpAddr, Option<&'a str>)),
         Group { machine: usize, index: usize },
     }
 
@@ -60,7 +64,7 @@ fn views_by_server(configs: &[Config]) -> Vec<Vec<View<'_>>> {
             let shared = groups
                 .map(|(index, _)| Shared::Group { machine, index })
                 .chain([Shared::Identity(&instance.block.name, instance.router_id)])
-                .chain(instance.addresses.iter().map(|address| Shared::Address(address.ip)));
+                .chain(instance.addresses.iter().map(|address| Shared::Address(address.identity())));
             let at = numbers.len();
             numbers.push(at);
             for key in shared {
@@ -128,34 +132,51 @@ fn place(views: &[View<'_>], server: &mut Server, directives: &mut Directives) {
 }
 
 fn add_addresses(views: &[View<'_>], server: &mut Server, directives: &mut Directives) {
-    let mut positions = BTreeMap::new();
+    // A spec has one prefix for an address, whatever its interface.
+    let mut prefixes = BTreeMap::new();
+    for address in views.iter().flat_map(View::addresses) {
+        if let Some(prefix) = address.prefix {
+            prefixes.entry(address.ip).or_insert(prefix);
+        }
+    }
+
+    let mut positions: BTreeMap<_, usize> = BTreeMap::new();
     for view in views {
         if view.instances.len() > view.groups.first().map_or(1, |group| group.members.len()) {
             view.instances.iter().for_each(|instance| directives.needs_work(instance.block.id, gaps::JOINED));
         }
-        for address in view.instances.iter().flat_map(|instance| &instance.addresses) {
-            let position = *positions.entry(address.ip).or_insert(server.vips.len());
-            match server.vips.get_mut(position) {
-                Some(vip) if vip.interface != address.interface => {
-                    vip.interface = None;
-                    directives.needs_work(address.id, gaps::MIXED_INTERFACES);
-                }
-                Some(_) => {}
-                None => server.vips.push(Vip { ip: address.ip, interface: address.interface.clone() }),
-            }
-            if let Some(prefix) = address.prefix {
-                server.prefixes.entry(address.ip).or_insert(prefix);
-            }
+        let of_better_machines = server.vips.len();
+        for address in view.addresses() {
             directives.translated(address.id, "`vips`, without a label");
+            let Some(position) = positions.get(&address.identity()).copied() else {
+                // The agent cannot find a link-local address's interface by its subnet, and would need both interfaces.
+                if is_link_local(address.ip)
+                    && server.vips[..of_better_machines].iter().any(|vip| vip.ip.ip == address.ip)
+                {
+                    directives.needs_work(address.id, gaps::LINK_LOCAL_INTERFACES);
+                } else {
+                    positions.insert(address.identity(), server.vips.len());
+                    let ip = Cidr { ip: address.ip, prefix: prefixes.get(&address.ip).copied() };
+                    server.vips.push(Vip { ip, interface: address.interface.clone() });
+                }
+                continue;
+            };
+
+            let vip = &mut server.vips[position];
+            if vip.interface != address.interface {
+                vip.interface = None;
+                directives.needs_work(address.id, gaps::MIXED_INTERFACES);
+            }
         }
     }
 
-    let addresses = |view: &View<'_>| {
-        view.instances
-            .iter()
-            .flat_map(|instance| &instance.addresses)
-            .map(|address| (address.id, (address.ip, address.prefix)))
-            .collect()
-    };
-    report_differences(&views.iter().map(addresses).collect::<Vec<Vec<_>>>(), |address| *address, directives);
+    let lists: Vec<Vec<_>> = views.iter().map(|view| view.addresses().collect()).collect();
+    report_differences(&lists, |address| (address.id, (address.identity(), address.prefix)), directives);
+}
+
+/// Gives the server the routes of its preferred machine.
+fn add_routes(views: &[View<'_>], server: &mut Server, directives: &mut Directives) {
+    let mut lists: Vec<_> = views.iter().map(|view| routes::usable(view.routes(), server, directives)).collect();
+    report_differences(&lists, Clone::clone, directives);
+    server.routes = lists.swap_remove(0).into_iter().map(|(_, route)| route).collect();
 }

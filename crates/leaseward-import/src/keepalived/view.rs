@@ -1,8 +1,9 @@
 //! What one machine's file says about one server, and the comparison of the machines' files.
 
-use super::config::{Block, Config, Group, Instance};
+use super::config::{Address, Block, Config, Group, Instance};
 use super::gaps;
 use crate::report::{Directives, Id};
+use crate::spec::Route;
 
 /// The instances and sync groups of one machine that become one server. There is at least one instance.
 pub(super) struct View<'a> {
@@ -26,6 +27,14 @@ impl<'a> View<'a> {
     /// Returns the instances, and then the sync groups, which is the order in which keepalived notifies.
     pub(super) fn blocks(&self) -> impl Iterator<Item = &'a Block> {
         self.instances.iter().map(|instance| &instance.block).chain(self.groups.iter().map(|group| &group.block))
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &'a Address> {
+        self.instances.iter().flat_map(|instance| &instance.addresses)
+    }
+
+    pub(super) fn routes(&self) -> impl Iterator<Item = &'a (Id, Route)> {
+        self.instances.iter().flat_map(|instance| &instance.routes)
     }
 
     /// Returns the user of a script, unless that is root, the agent's own user.

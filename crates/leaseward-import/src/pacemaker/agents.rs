@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use leaseward_state::server::OcfResource;
+use leaseward_state::server::{OcfResource, is_link_local};
 use leaseward_state::unit::check_unit_name;
 
 use super::cib::{Cib, Pairs};
@@ -11,7 +11,7 @@ use super::gaps;
 use super::plan::Draft;
 use crate::limits::TEXT_BYTES_MAX;
 use crate::report::Gap;
-use crate::spec::{Millis, Mount, Ocf, Vip, floating_ip, is_interface};
+use crate::spec::{Cidr, Millis, Mount, Ocf, Vip, floating_ip, is_interface};
 
 /// The `class`, `provider` and `type` of a primitive.
 #[derive(Clone, Copy)]
@@ -130,7 +130,7 @@ fn address(
     let ip = text.trim().split('/').next().and_then(floating_ip).ok_or(gaps::INCOMPLETE)?;
     // `eth0:1` is an interface with a label.
     let interface = parameters.value("nic").and_then(|nic| nic.split(':').next()).filter(|nic| !nic.is_empty());
-    if interface.is_some_and(|name| !is_interface(name)) {
+    if !interface.map_or(!is_link_local(ip), is_interface) {
         return Err(gaps::INCOMPLETE);
     }
     let masks = [parameters.value("cidr_netmask"), parameters.value("netmask"), text.split('/').nth(1)];
@@ -139,14 +139,13 @@ fn address(
     if draft.server.per_machine {
         return Err(gaps::CLONED_ADDRESS);
     }
-    if !claimed.insert(ip.to_string()) {
+    let zone = interface.filter(|_| is_link_local(ip)).unwrap_or_default();
+    if !claimed.insert(format!("{ip}%{zone}")) {
         return Err(gaps::DUPLICATE_RESOURCE);
     }
 
-    draft.server.vips.push(Vip { ip, interface: interface.map(str::to_owned) });
-    if parameters.flag("noprefixroute") != Some(true) {
-        draft.server.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
-    }
+    let prefix = prefix.filter(|_| parameters.flag("noprefixroute") != Some(true));
+    draft.server.vips.push(Vip { ip: Cidr { ip, prefix }, interface: interface.map(str::to_owned) });
     let unused = "broadcast iflabel arp_interval arp_count arp_count_refresh arp_bg arp_mac arp_sender \
                   send_arp_opts flush_routes run_arping nodad preferred_lft monitor_retries";
     let reason = "the agent adds the address without a label, and announces it";

@@ -271,7 +271,6 @@ impl Member<'_> {
 
         let (is_passive, server, first) = (draft.is_passive(), &mut draft.server, first.server);
         server.vips.splice(..0, first.vips);
-        server.prefixes.extend(first.prefixes);
         server.mounts.splice(..0, first.mounts);
         server.todo.retain(|todo| !first.todo.contains(todo));
         server.todo.splice(..0, first.todo);

@@ -94,6 +94,8 @@ fn malformed_file_gets_its_line_and_cause() {
         (&instance("virtual_ipaddress { <address> }"), 4, "placeholder"),
         (&instance("virtual_ipaddress { 10.0.0.256 }"), 4, "not an address"),
         (&instance("virtual_ipaddress { 10.0.0.6/33 }"), 4, "not an address"),
+        (&instance("virtual_routes { default via <gateway> }"), 4, "placeholder"),
+        ("vrrp_instance A {\nvirtual_ipaddress { fe80::1/64 }\n}", 2, "needs an interface"),
         ("a\n\0", 2, "NUL"),
         (&deep, 33, "nested"),
         ("$A=${A}${A}\n${A}", 2, "longer than"),
@@ -291,7 +293,7 @@ fn reversed_test_passes_where_its_script_fails() {
 #[test]
 fn every_other_directive_is_listed() {
     for (text, reason) in [
-        (instance("virtual_routes { 10.1.0.0/16 via 10.0.0.1 }"), "virtual_routes"),
+        (instance("virtual_rules { from 10.1.0.0/16 table 7 }"), "but not rules"),
         (instance("use_vmac"), "virtual MAC"),
         (instance("priorty 100"), "m1.conf:4: needs work: priorty: keepalived has no such keyword"),
         (instance("state BACKUP priority 100"), "ignores the rest of this line"),
@@ -302,9 +304,7 @@ fn every_other_directive_is_listed() {
         (instance("advert_int 0.2"), "lease_ttl"),
         (instance("down_timer_adverts 10"), "lease_ttl"),
         (instance("garp_master_refresh 5"), "once a minute"),
-        (instance("garp_master_delay 30"), "once a minute"),
         (instance("track_src_ip"), "source addresses"),
-        (instance("linkbeat_use_polling"), "dead link"),
         (instance("") + "interface_up_down_delays { eth0 1.5 }", "whatever these delays are"),
         (instance("") + "global_defs { vrrp_strict }", "drops packets"),
         (instance("") + "global_defs { enable_snmp_vrrp }", "no SNMP agent"),
@@ -320,7 +320,8 @@ fn every_other_directive_is_listed() {
     ] {
         import(&[text]).assert_open(&[reason]);
     }
-    import(&[instance("smtp_alert ; garp_master_delay 1 ; virtual_routes { }")]).assert_open(&[]);
+    import(&[instance("smtp_alert ; garp_master_delay 30 ; virtual_rules { } ; linkbeat_use_polling")])
+        .assert_open(&[]);
     import(&[instance("strict_mode off ; garp_master_refresh 60 ; down_timer_adverts 3")]).assert_open(&[]);
     import(&[instance("notify_master /bin/a nobody") + "global_defs { enable_script_security }"]).assert_open(&[]);
 }
@@ -354,6 +355,111 @@ fn address_keeps_a_prefix_that_gives_it_a_route() {
         imported.assert_open(&[]);
         assert_eq!(imported.spec("A")["vips"][0]["ip"], ip);
     }
+}
+
+#[test]
+fn link_local_address_is_kept_once_for_each_interface() {
+    let on = |name: &str, interface: &str| {
+        format!("vrrp_instance {name} {{\ninterface {interface}\nvirtual_ipaddress {{ fe80::1/64 scope link }}\n}}\n")
+    };
+    let vip = |interface| json!({ "ip": "fe80::1/64", "interface": interface });
+
+    let file = on("A", "eth0") + &on("B", "eth1");
+    let apart = import(&[&file, &file]);
+    apart.assert_open(&[]);
+    assert_eq!([&apart.spec("A")["vips"], &apart.spec("B")["vips"]], [&json!([vip("eth0")]), &json!([vip("eth1")])]);
+
+    let file = file + "vrrp_sync_group G { group { A B } }";
+    let together = import(&[&file, &file]);
+    together.assert_open(&[]);
+    assert_eq!(together.spec("G")["vips"], json!([vip("eth0"), vip("eth1")]));
+
+    let renamed = import(&[on("A", "eth0"), on("A", "ens3")]);
+    renamed.assert_open(&["only on other interfaces", "files differ"]);
+    assert_eq!(renamed.spec("A")["vips"], json!([vip("eth0")]));
+}
+
+/// Returns an instance with an address of each family, and these routes.
+fn with_routes(lines: &str) -> String {
+    instance(&format!("virtual_ipaddress_excluded {{ fd00::5/64 }} ; virtual_routes {{ ; {lines} ; }}"))
+}
+
+#[test]
+fn each_spelling_of_a_route_is_translated() {
+    for (line, route) in [
+        ("default via 10.0.0.1", json!({ "to": "0.0.0.0/0", "via": "10.0.0.1" })),
+        ("0.0.0.0/0 gw 10.0.0.1 table 100", json!({ "to": "0.0.0.0/0", "via": "10.0.0.1", "table": 100 })),
+        ("default via inet6 fe80::9 dev eth0", json!({ "to": "::/0", "via": "fe80::9", "interface": "eth0" })),
+        ("default6 oif eth0 table main", json!({ "to": "::/0", "interface": "eth0" })),
+        ("inet6 default dev eth0 priority 7", json!({ "to": "::/0", "interface": "eth0", "metric": 7 })),
+        ("fd01::1/48 via fd00::1 protocol static", json!({ "to": "fd01::/48", "via": "fd00::1" })),
+        ("unicast 10.1.0.1/32 dev eth0 scope link no_track", json!({ "to": "10.1.0.1", "interface": "eth0" })),
+        ("10.1.0.1 dev eth0 ; to 10.1.0.1 dev eth0", json!({ "to": "10.1.0.1", "interface": "eth0" })),
+        (
+            "src 10.0.0.5 to 10.1.0.0/16 via 10.0.0.1 dev eth0 metric 5",
+            json!({ "to": "10.1.0.0/16", "via": "10.0.0.1", "interface": "eth0", "source": "10.0.0.5", "metric": 5 }),
+        ),
+    ] {
+        let imported = import(&[with_routes(line), with_routes(line)]);
+        imported.assert_open(&[]);
+        assert_eq!(imported.spec("A")["routes"], json!([route]), "{line}");
+    }
+}
+
+#[test]
+fn route_that_a_spec_cannot_express_is_reported() {
+    for (line, reason, kept) in [
+        ("blackhole 10.1.0.0/16", "a type or an option", 0),
+        ("default via 10.0.0.1 or 10.0.0.2", "a type or an option", 0),
+        ("default nexthop via 10.0.0.1 nexthop via 10.0.0.2", "a type or an option", 0),
+        ("default via 10.9.0.1 dev eth0 onlink", "a type or an option", 0),
+        ("default dev eth0 protocol bird no_track", "a type or an option", 0),
+        ("default via 10.0.0.1 table uplink", "rt_tables", 0),
+        ("10.1.0.0/16", "incomplete or invalid", 0),
+        ("via 10.0.0.1", "incomplete or invalid", 0),
+        ("10.1.0.1/16 dev eth0", "incomplete or invalid", 0),
+        ("10.1.0.0/33 dev eth0", "incomplete or invalid", 0),
+        ("10.1.0.0/16 via fd00::1", "incomplete or invalid", 0),
+        ("default via fe80::9", "incomplete or invalid", 0),
+        ("default via 10.0.0.1 src 10.0.0.11", "not a floating address", 1),
+        ("default via 10.0.0.1 ; default via 10.0.0.2", "same destination", 1),
+        ("~SEQ(N, 1, 257) fd01::${N} dev eth0", "at most 256", 256),
+    ] {
+        let imported = import(&[with_routes(line)]);
+        imported.assert_open(&[reason]);
+        assert_eq!(imported.spec("A")["routes"].as_array().map_or(0, Vec::len), kept, "{line}");
+    }
+    import(&[instance("virtual_routes { default via fd00::1 }")]).assert_open(&["address of its family"]);
+    import(&[with_routes("default via 10.0.0.1"), with_routes("default via 10.0.0.2")]).assert_open(&["files differ"]);
+}
+
+#[test]
+fn usual_firewall_is_ready() {
+    let file = include_str!("../../../../../tests/import/firewall.conf");
+    let imported = import(&[file, file]);
+    imported.assert_open(&[]);
+    let spec = imported.spec("gateway");
+    assert_eq!(["vips", "routes"].map(|key| spec[key].as_array().map(Vec::len)), [Some(7), Some(2)]);
+    for (step, state) in [("post_start", "primary"), ("post_stop", "backup")] {
+        assert_eq!(spec["hooks"][step]["command"][2], format!("/etc/conntrackd/primary-backup.sh {state} & exit 0"));
+    }
+}
+
+#[test]
+fn only_conntrackds_own_script_needs_no_reading() {
+    for (line, is_held) in [
+        ("notify_backup \"/etc/conntrackd/primary-backup.sh backup\"", false),
+        ("notify_backup \"/etc/conntrackd/primary-backup.sh primary\"", true),
+        ("notify_backup \"/etc/conntrackd/failover.sh backup\"", true),
+        ("notify_backup \"/etc/redis/primary-backup.sh backup\"", true),
+        ("notify /etc/conntrackd/primary-backup.sh", true),
+    ] {
+        let imported = import(&[instance(line)]);
+        assert_eq!(imported.held().len(), usize::from(is_held), "{line}");
+        assert_eq!(imported.0.report().contains("StartupResync on"), !is_held, "{line}");
+    }
+    import(&[instance("notify_backup \"/etc/conntrackd/primary-backup.sh backup\" ; notify_fault /bin/b")])
+        .assert_open(&["notify_fault: `post_stop` runs the same script"]);
 }
 
 #[test]
