@@ -91,11 +91,7 @@ impl Addresses {
             self.announce_one(&id);
         }
         drop((guard, fencing));
-
-        let needed = self.state().settings.get(server).filter(|it| !it.routes.is_empty()).map(|it| it.address_count);
-        if needed.is_some_and(|address_count| self.held_addresses(server).len() >= address_count) {
-            self.renew_routes(&[server.clone()].into()).await;
-        }
+        self.renew_routes(&[server.clone()].into()).await;
         Ok(())
     }
 

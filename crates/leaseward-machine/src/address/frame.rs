@@ -21,8 +21,6 @@ const ARP_REQUEST: u16 = 1;
 const ARP_REPLY: u16 = 2;
 
 const ICMPV6: u8 = 58;
-const ROUTER_SOLICITATION: u8 = 133;
-const ROUTER_ADVERTISEMENT: u8 = 134;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 const SOURCE_LINK_ADDRESS: u8 = 1;
@@ -67,7 +65,6 @@ pub(crate) fn heard_in_discovery(message: &[u8], sender: IpAddr) -> Option<(Hear
     let heard = match *message.first()? {
         ADVERTISEMENT => Heard::Answer(target()?),
         SOLICITATION => Heard::Question { sender, target: target()? },
-        ROUTER_SOLICITATION | ROUTER_ADVERTISEMENT => Heard::Question { sender, target: sender },
         _ => return None,
     };
     Some((heard, None))

@@ -34,11 +34,16 @@ impl Addresses {
         let mut all = self.inner.routes.lock().await;
         let mut links = None;
         for server in servers {
-            let wanted = self.state().settings.get(server).map(|settings| settings.routes.clone());
+            let settings = self.state().settings.get(server).map(|it| (it.routes.clone(), it.address_count));
+            let (wanted, address_count) = settings.unzip();
             if wanted.as_ref().is_none_or(Vec::is_empty) && !all.contains_key(server) {
                 continue;
             }
+            // The first routes wait for the last address, whose subnet may have their gateway.
             let held = self.held_addresses(server);
+            if Some(held.len()) < address_count && !all.contains_key(server) {
+                continue;
+            }
             let Some(until) = held.iter().map(|it| it.until).max().filter(|it| *it > BootInstant::now()) else {
                 continue;
             };

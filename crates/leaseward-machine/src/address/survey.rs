@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use leaseward_state::network::LinkFault;
+use leaseward_state::server::is_link_local;
 
 use super::frame::Heard;
 use super::link::Subnet;
@@ -39,9 +40,18 @@ impl Scope {
         self.sources.iter().find(reaches).map(Subnet::address)
     }
 
+    fn is_own(&self, ip: IpAddr) -> bool {
+        self.sources.iter().any(|source| source.address() == ip)
+    }
+
     fn can_ask(&self, ip: IpAddr) -> bool {
-        let is_own = self.sources.iter().any(|source| source.address() == ip);
-        !is_own && !ip.is_unspecified() && !self.floating.contains(&ip) && self.source(ip).is_some()
+        !self.is_own(ip) && !ip.is_unspecified() && !self.floating.contains(&ip) && self.source(ip).is_some()
+    }
+
+    /// Returns whether a host's answer would show that the link forwards. Every device has a link-local IPv6 address,
+    /// even the switch port itself, or a host in the wrong VLAN.
+    fn is_witness(&self, ip: IpAddr) -> bool {
+        self.can_ask(ip) && (ip.is_ipv4() || !is_link_local(ip) || self.gateways.contains(&ip))
     }
 }
 
@@ -73,21 +83,26 @@ impl Survey {
         self.round == 0 || self.misses % 20 == 1
     }
 
-    /// Remembers hosts that have been active, the best first. They displace those that do not answer.
-    pub(super) fn meet(&mut self, scope: &Scope, hosts: impl IntoIterator<Item = IpAddr>) -> bool {
-        let mut has_met = false;
-        for ip in hosts.into_iter().filter(|ip| scope.can_ask(*ip)).take(NEIGHBOURS_MAX) {
-            if self.neighbours.iter().any(|known| known.ip == ip) {
-                continue;
-            }
-            if self.neighbours.len() == NEIGHBOURS_MAX {
-                let Some(gone) = self.neighbours.iter().position(|known| known.answers == Some(false)) else { break };
-                self.neighbours.remove(gone);
-            }
-            self.neighbours.push(Neighbour { ip, answers: None });
-            has_met = true;
+    /// Remembers hosts that have been active, the best first.
+    pub(super) fn meet(&mut self, scope: &Scope, hosts: impl IntoIterator<Item = IpAddr>) {
+        for ip in hosts.into_iter().filter(|ip| scope.is_witness(*ip)).take(NEIGHBOURS_MAX) {
+            self.remember(ip);
         }
-        has_met
+    }
+
+    /// Adds a neighbour, if need be in the place of one that does not answer. Returns whether it is new.
+    fn remember(&mut self, ip: IpAddr) -> bool {
+        if self.neighbours.iter().any(|known| known.ip == ip) {
+            return false;
+        }
+        if self.neighbours.len() == NEIGHBOURS_MAX {
+            let Some(gone) = self.neighbours.iter().position(|known| known.answers == Some(false)) else {
+                return false;
+            };
+            self.neighbours.remove(gone);
+        }
+        self.neighbours.push(Neighbour { ip, answers: None });
+        true
     }
 
     /// Begins a round, and returns the addresses to ask for. While the link works, its neighbours take turns.
@@ -115,15 +130,17 @@ impl Survey {
         match heard {
             Heard::Answer(ip) => {
                 // A port in the wrong VLAN delivers the frames of another subnet, which prove nothing.
-                self.is_proven |= scope.can_ask(ip) || scope.gateways.contains(&ip) || scope.elsewhere.contains(&ip);
+                self.is_proven |= scope.is_witness(ip) || scope.gateways.contains(&ip) || scope.elsewhere.contains(&ip);
                 self.meet(scope, [ip]);
-                self.neighbours.iter_mut().filter(|it| it.ip == ip).for_each(|it| it.answers = Some(true));
+                if let Some(known) = self.neighbours.iter_mut().find(|known| known.ip == ip) {
+                    (known.answers, self.is_proven) = (Some(true), true);
+                }
                 None
             }
             Heard::Question { sender, target } => {
-                let is_own = scope.sources.iter().any(|source| source.address() == sender);
-                self.is_proven |= !is_own && !scope.can_ask(sender) && scope.floating.contains(&target);
-                let is_new = self.meet(scope, [sender]);
+                self.is_proven |= !scope.is_own(sender) && !scope.can_ask(sender) && scope.floating.contains(&target);
+                let is_client = scope.can_ask(sender) && (scope.floating.contains(&target) || scope.is_own(target));
+                let is_new = (is_client || scope.is_witness(sender)) && self.remember(sender);
                 // The other candidates ask the hosts that answer them.
                 if self.neighbours.len() < NEIGHBOURS_MAX {
                     self.meet(scope, [target]);
@@ -251,6 +268,20 @@ mod tests {
         lan.run(3);
         lan.blocked = Some(0);
         assert_eq!(lan.run(MISSES_MAX), [Some(Silent), Some(Answered)]);
+    }
+
+    #[test]
+    fn link_local_host_counts_only_if_it_uses_the_floating_address() {
+        let [floating, other] = ["fe80::1", "fe80::7"].map(|ip| ip.parse().unwrap());
+        let sources = vec![Subnet::parse("fe80::11/64", "lan").unwrap()];
+        let scope = Scope { sources, floating: [floating].into(), ..Scope::default() };
+        for (target, expected) in [(other, Unanswered), (floating, Answered)] {
+            let mut survey = Survey::new(false);
+            survey.meet(&scope, [other]);
+            survey.hear(&scope, Heard::Question { sender: other, target });
+            survey.hear(&scope, Heard::Answer(other));
+            assert_eq!(survey.verdict(), Some(expected));
+        }
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(crate) async fn test_link(
 ) {
     let machine: MachineName = name(host.name());
     let (mut fetched, mut orders, mut reported) = (Revision(0), UnitOrders::default(), None);
-    for sequence in 0.. {
+    for sequence in 0..u64::MAX {
         pause(500, 1_000).await;
         let needed = views.borrow().revision;
         if fetched < needed {
