@@ -41,7 +41,7 @@ pub(crate) mod query;
 pub(crate) mod rearrange;
 mod relations;
 pub(crate) mod retry;
-pub(crate) mod route;
+mod route;
 pub(crate) mod signal;
 pub(crate) mod spec;
 mod status;
@@ -75,11 +75,10 @@ pub use query::{is_pruned, is_serving, resumes_on};
 pub use rearrange::{Departure, PlannedMove, Rearrange, Violation};
 pub use retry::Retrying;
 pub use retry::query::{failure_budget, failure_of, has_failure_limit, is_retried, retrying};
-pub use route::FloatingRoute;
 pub use signal::SignalName;
 pub use spec::{
-    Announce, Failback, FloatingAddress, HealthCheck, HookStep, InheritedTimeouts, ManagerKind, Mount, Probe,
-    ResourceLimits, RestartPolicy, ServerSpec, is_link_local,
+    Announce, Failback, FloatingAddress, FloatingRoute, HealthCheck, HookStep, InheritedTimeouts, ManagerKind, Mount,
+    Probe, ResourceLimits, RestartPolicy, ServerSpec, is_link_local,
 };
 pub use status::{IdleCause, ServerStatus, StuckStep};
 pub use survivor::Survivor;

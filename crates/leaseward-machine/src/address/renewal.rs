@@ -178,7 +178,7 @@ impl Addresses {
         let added = async { self.set_lifetime(Assignment::new(&links, &probed?, &held, None)).await }.await;
         match &added {
             Ok(()) => {
-                tracing::info!(%id, server = %record.server, "address restored");
+                tracing::info!(ip = %id, server = %record.server, "address restored");
                 let was_announced = held.announcer_task.is_some();
                 self.hold(held);
                 was_announced.then(|| self.announce_one(&id));

@@ -13,6 +13,9 @@ use tokio::sync::oneshot;
 use super::link::Links;
 use crate::os::clock::BootInstant;
 
+/// The highest ordinary priority. An agent that may not take it keeps its own.
+const NICENESS: i32 = -20;
+
 type Job = Box<dyn FnOnce() + Send>;
 
 /// The thread starts with the first request, in that caller's network namespace, and ends when this is dropped.
@@ -52,9 +55,13 @@ impl Worker {
             Some(sender) => sender,
             None => {
                 let (sender, queue) = mpsc::channel::<Job>();
-                std::thread::Builder::new()
-                    .name("addresses".into())
-                    .spawn(|| queue.into_iter().for_each(|job| job()))?;
+                let work = move || {
+                    // Each request wakes a kernel thread. On a busy host, this one would then wait for its turn again,
+                    // and a pass over many addresses would outlast their lifetime.
+                    rustix::process::setpriority_process(None, NICENESS).ok();
+                    queue.into_iter().for_each(|job| job());
+                };
+                std::thread::Builder::new().name("addresses".into()).spawn(work)?;
                 jobs.insert(sender)
             }
         };

@@ -6,8 +6,7 @@ use std::net::IpAddr;
 use crate::doc::{document, is_default};
 use crate::feature::{ADDRESS_PREFIXES, GATEWAYS, PREFERENCES, QUERIES, REPLICAS, SHARED_HOSTS, UNITS};
 use crate::name::ServiceName;
-use crate::server::route::FloatingRoute;
-use crate::server::spec::{InheritedTimeouts, ServerSpec};
+use crate::server::spec::{FloatingRoute, InheritedTimeouts, ServerSpec};
 use crate::standby::spec::StandbyCheck;
 
 /// Defines the document, whose fields have the names and types of those in [`ServerSpec`].

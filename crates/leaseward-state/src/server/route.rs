@@ -1,32 +1,11 @@
-//! Routes that follow a server's floating addresses.
+//! Checks the routes that follow a server's floating addresses.
 
 use std::fmt;
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
-
-use super::spec::{HookStep, ServerSpec, is_link_local};
+use super::spec::{FloatingRoute, HookStep, ServerSpec, is_link_local};
 use crate::limits::ROUTES_MAX;
 use crate::network::Route;
-
-/// A route that exists only where the server runs. It is stored in a document.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FloatingRoute {
-    /// The first address of the destination.
-    pub to: IpAddr,
-    /// The destination's prefix length; 0 for a default route.
-    pub prefix: u8,
-    /// The gateway. Without one, the destination is on the interface's link.
-    pub via: Option<IpAddr>,
-    /// The interface; by the gateway's subnet if none.
-    pub interface: Option<String>,
-    /// The floating address from which the machine's own packets come.
-    pub source: Option<IpAddr>,
-    /// The routing table; `main` if none.
-    pub table: Option<u32>,
-    /// The metric; the best if none.
-    pub metric: Option<u32>,
-}
 
 impl FloatingRoute {
     fn broken_rule(&self, spec: &ServerSpec) -> Option<&'static str> {

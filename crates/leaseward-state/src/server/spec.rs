@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use super::FenceLevel;
 use super::hook::Hook;
 use super::kind::{CheckContext, Reload, ServerKind};
-use super::route::FloatingRoute;
 use super::signal::SignalName;
 use crate::format::options_spelling::OptionsSpelling;
 use crate::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
@@ -255,6 +254,25 @@ pub fn is_link_local(ip: IpAddr) -> bool {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     }
+}
+
+/// A route that exists only where the server runs. It is stored in a document.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FloatingRoute {
+    /// The first address of the destination.
+    pub to: IpAddr,
+    /// The destination's prefix length; 0 for a default route.
+    pub prefix: u8,
+    /// The gateway. Without one, the destination is on the interface's link.
+    pub via: Option<IpAddr>,
+    /// The interface; by the gateway's subnet if none.
+    pub interface: Option<String>,
+    /// The floating address from which the machine's own packets come.
+    pub source: Option<IpAddr>,
+    /// The routing table; `main` if none.
+    pub table: Option<u32>,
+    /// The metric; the best if none.
+    pub metric: Option<u32>,
 }
 
 /// When an address is announced to its neighbours.
