@@ -51,6 +51,7 @@ fn keys_of(file: &str) -> Vec<Key> {
                 "http/src/server/spec",
                 "http/src/server/spec/options",
                 "http/src/server/spec/resources",
+                "http/src/server/spec/routes",
                 "http/src/server/spec/standby",
             ],
         ),
