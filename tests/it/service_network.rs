@@ -87,7 +87,7 @@ async fn addresses_are_added_removed_and_passed_on_without_a_restart() {
     fs::write(folder.join("servers/web.toml"), web.replace(&format!("[[vips]]\nip = {added:?}\n"), "")).unwrap();
     let other = format!("candidates = ['h2']\nvips = [{{ ip = '{added}', probe = false }}]");
     fs::write(folder.join("servers/other.toml"), other).unwrap();
-    hosts.must(&["apply", "-f", &folder.to_string_lossy(), "--yes", "--stable-for", "1s"]);
+    hosts.must(&["apply", "-f", &folder.to_string_lossy()]);
     assert!(hosts.network().has("h2", added.parse().unwrap()));
     assert_eq!([FLOATING, FLOATING_V6, added, taken].map(|ip| has(&hosts, ip)), [true, false, false, true]);
 
