@@ -13,7 +13,7 @@ from jsonschema import Draft7Validator
 ROOT, BINARY = Path(sys.argv[1]), sys.argv[2]
 KINDS = ["server", "service", "timer", "set", "notify", "policy"]
 # These keys mark the manual's other TOML: settings, Cargo manifests and template variables.
-OTHER = {"node", "machine", "cluster", "leasing", "etcd", "backup", "remote", "dependencies", "leaseward", "port"}
+OTHER = {"node", "machine", "cluster", "leasing", "etcd", "backup", "remote", "dependencies", "leaseward", "port", "timing"}
 GOOD = [
     ("server", "stop_grace = 0\nstart_timeout = '1 min 1.5s'\nlimits.memory_mib = '2GiB'"),
     ("server", "ocf = { agent = 'a:b', params = { port = 80, tls = true } }"),
