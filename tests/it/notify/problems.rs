@@ -75,7 +75,10 @@ async fn a_lost_quorum_is_logged_announced_and_in_the_history() {
     apply(&site, "notify", "ops", &format!("url = 'http://127.0.0.1:{}'", hook.port));
     apply(&site, "server", "pay", "command = ['sleep', '600']\ncandidates = ['m1']");
 
-    // No node survives to see the outage.
+    // No node survives to see the outage, so it counts from the last renewal that was saved. A busy disk delays that, and
+    // a loss that seems to begin before the server's start is not the cause of its outage.
+    let now_ms = site.works("date +%s%3N");
+    site.until(&format!("awk '$1 > {now_ms} {{ is_new = 1 }} END {{ exit !is_new }}' n1/last-quorum")).await;
     site.kill("n1");
     site.until("grep 'lost its quorum' log/m1; grep 'stopping the server' log/m1").await;
     tokio::time::sleep(std::time::Duration::from_secs(10)).await;
