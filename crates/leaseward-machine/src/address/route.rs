@@ -65,7 +65,8 @@ impl Addresses {
                 let added = self.inner.worker.run(move |kernel| add(kernel, &routes, until)).await;
                 failure = failure.or(added.err().map(|error| error.to_string()));
             }
-            match failure {
+            // A server without settings may be stopping, and its routes then fail because its addresses are going.
+            match failure.filter(|_| address_count.is_some()) {
                 Some(failure) => self.raise(Subject::Routes(server.clone()), format!("server {server}: {failure}")),
                 None => self.clear(&Subject::Routes(server.clone())),
             }
