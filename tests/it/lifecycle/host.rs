@@ -167,7 +167,8 @@ mod timed {
         cluster.restart(0).await.unwrap();
         commits(&cluster.node(0)).await;
         let before = log().len();
-        cluster.kill((cluster.leader().await.unwrap() + 1) % 3).await;
+        // The leader reports an outage once, and may not have noticed yet that the restarted node is back.
+        cluster.kill(if cluster.leader().await.unwrap() == 1 { 2 } else { 1 }).await;
         eventually("the leader reports the peer", async || log()[before..].contains("node is unreachable")).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let since = &log()[before..];

@@ -45,7 +45,9 @@ pub(super) async fn changes_addresses_in_place(
         return false;
     }
     let prediction = session.api.call_dry_run(Method::PUT, route, Some(new), &[]).await;
-    prediction.is_ok_and(|prediction| prediction.servers.iter().all(|planned| planned.server != old.name))
+    // A prediction also has moves for other causes, such as a link that has not answered yet. Those are no restart.
+    let restarts = |it: &Predicted| it.server == old.name && it.to == it.from && it.why_not.is_none();
+    !prediction.is_ok_and(|prediction| prediction.servers.iter().any(restarts))
 }
 
 /// A prediction runs the planner many times, so it is requested only for changes that affect placement.
