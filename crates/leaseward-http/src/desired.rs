@@ -253,7 +253,9 @@ impl Spec {
                 spec.ignore = Patterns::for_policy(&spec.ignore, &spec.ignore).ok()?;
                 Self::Set(SetPolicy::from_stored(&spec, Some(&extension)))
             }
-            Self::Server(file) => Self::Server(ServerFile::from_spec("", &file.to_stored().ok()?)),
+            Self::Server(file) => {
+                Self::Server(ServerFile::from_spec("", &file.to_spec().ok().filter(|_| file.todo.is_empty())?))
+            }
             Self::Service(file) => {
                 let (spec, extension) = file.to_stored().ok()?;
                 Self::Service(ServiceFile::from_stored("", &spec, Some(&extension)))

@@ -4,7 +4,7 @@ use std::ffi::{CString, OsString};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use leaseward_os::proc::{ProcessStat, tcp_sockets};
-use leaseward_state::server::Probe;
+use leaseward_state::server::HttpTarget;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -59,13 +59,13 @@ pub fn environment_file(text: &str) -> bool {
     true
 }
 
-/// Parses a health check's address, its URL and the status line of its response.
+/// Parses a health check's URL, and the status line of its response.
 pub fn probe_text(text: &str) -> bool {
-    let url = probe::split_url(text);
-    if let Ok((host, _, path)) = &url {
+    let url = HttpTarget::parse(text);
+    if let Ok(HttpTarget { host, path, .. }) = &url {
         assert!(path.starts_with('/') && !format!("{host}{path}").contains(['\r', '\n', ' ']), "the request is split");
     }
-    url.is_ok() | probe::status(text).is_some() | probe::check(&Probe::Tcp(text.to_owned())).is_ok()
+    url.is_ok() | probe::status(text).is_some()
 }
 
 /// Parses a key of `machine.interfaces`.

@@ -5,8 +5,9 @@ use std::time::Duration;
 /// The furthest ahead that a deadline may be. Leases last a day at most, so more indicates a unit error.
 pub const DEADLINE_AHEAD_MAX: Duration = Duration::from_secs(25 * 60 * 60);
 
-/// Maximum size of a start request to a shim: a 64 KiB spec plus JSON escaping.
-pub const ORDER_BYTES_MAX: usize = 256 * 1024;
+/// Maximum size of a start request to a shim. It fits every spec: a log entry has at most 1 MiB, and JSON makes a
+/// control character up to seven times as long.
+pub const ORDER_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum size of any later shim message: a token, a deadline and a boot ID, with headroom.
 pub const LINE_BYTES_MAX: usize = 4096;

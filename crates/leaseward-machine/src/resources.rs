@@ -28,7 +28,7 @@ use std::time::Duration;
 use leaseward_os::spawn_blocking;
 use leaseward_state::Failure;
 use leaseward_state::server::{Hook, HookStep, ServerKind, ServerSpec};
-use leaseward_state::text::{program_name, without_credentials};
+use leaseward_state::text::program_name;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tracing::warn;
@@ -489,33 +489,4 @@ async fn end_unit(record: Option<&Record>) -> Result<(), StepFailure> {
     let Some(run) = record.and_then(|record| record.unit_run.clone()) else { return Ok(()) };
     let ended = spawn_blocking(move || run.end()).await;
     ended.unwrap_or_else(|error| Err(error.to_string())).map_err(|reason| transient(HookStep::PostStop, reason))
-}
-
-/// Rejects resources that can never be set up as the spec describes them.
-pub(crate) fn check(spec: &ServerSpec) -> Result<(), String> {
-    for (step, hook) in &spec.hooks {
-        if hook.command.first().is_none_or(String::is_empty) {
-            return Err(format!("the command of hook {} is empty", step.name()));
-        }
-    }
-    let absolute = |path: &str| path.starts_with('/') && path.len() > 1;
-    for mount in &spec.mounts {
-        if !absolute(&mount.at) || mount.device.is_empty() {
-            return Err(format!(
-                "mount `{}` at `{}` needs a device and an absolute path",
-                without_credentials(&mount.device),
-                mount.at
-            ));
-        }
-    }
-    if spec.state_file.as_deref().is_some_and(|path| !absolute(path)) {
-        return Err("`state_file` must be an absolute path".to_owned());
-    }
-    let hooks = spec.hooks.values().flat_map(|hook| hook.command.iter().chain(&hook.user));
-    let mounts = spec.mounts.iter().flat_map(|mount| [&mount.device, &mount.at, &mount.fs_type]);
-    let options = spec.mounts.iter().flat_map(|mount| &mount.options);
-    if hooks.chain(mounts).chain(options).chain(&spec.state_file).any(|text| text.contains('\0')) {
-        return Err("the server spec contains a NUL byte".to_owned());
-    }
-    Ok(())
 }

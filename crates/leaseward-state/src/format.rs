@@ -35,6 +35,5 @@ pub(crate) mod withheld;
 
 pub use ignore::StoredIgnore;
 pub use options_spelling::OptionsSpelling;
-pub use server_options::is_reserved_variable;
 pub use spelling::Spelling;
-pub use storable::check_storable;
+pub use storable::check_specs;

@@ -44,6 +44,7 @@ pub mod order;
 pub mod plain_errors;
 pub mod policy;
 pub mod poll;
+mod process;
 pub mod propose;
 mod queue;
 pub mod record;

@@ -9,7 +9,7 @@
 //! `leaseward-machine` runs servers, and `leaseward-failover` places them.
 //!
 //! The main path through `server/`:
-//! 1. `spec.rs` describes how the server runs.
+//! 1. `spec.rs` describes how the server runs, and `runnable.rs` refuses a spec that no agent could run.
 //! 2. `command.rs` defines the leader's assignment and the agent's reports.
 //! 3. `apply/define.rs` stores the spec, which `apply/validate.rs` checks, and `apply/assign.rs` assigns the server.
 //!    `apply/control.rs` stops or restarts it, and `apply/moves.rs` moves it. `apply/group.rs` extends changes to
@@ -42,6 +42,7 @@ pub(crate) mod rearrange;
 mod relations;
 pub(crate) mod retry;
 mod route;
+mod runnable;
 pub(crate) mod signal;
 pub(crate) mod spec;
 mod status;
@@ -75,6 +76,7 @@ pub use query::{is_pruned, is_serving, resumes_on};
 pub use rearrange::{Departure, PlannedMove, Rearrange, Violation};
 pub use retry::Retrying;
 pub use retry::query::{failure_budget, failure_of, has_failure_limit, is_retried, retrying};
+pub use runnable::HttpTarget;
 pub use signal::SignalName;
 pub use spec::{
     Announce, Failback, FloatingAddress, FloatingRoute, HealthCheck, HookStep, InheritedTimeouts, ManagerKind, Mount,

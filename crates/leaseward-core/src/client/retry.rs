@@ -11,7 +11,7 @@ use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::until_allowed;
 use leaseward_raft_proto::net::wire::{NodeStatus, Outcome, RpcRequest, RpcResponse};
 use leaseward_state::config::Digest;
-use leaseward_state::format::check_storable;
+use leaseward_state::format::check_specs;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Code, Command, Refusal, Reply, Request, RequestKey};
 use tokio::time::{Instant, sleep};
@@ -103,7 +103,7 @@ impl Client {
     }
 
     pub(super) async fn write_keyed(&self, key: RequestKey, command: Command, timeout: Duration) -> Result<Committed> {
-        check_storable(&command).map_err(|reason| Error::Refused(Refusal::Invalid(reason)))?;
+        check_specs(&command).map_err(|reason| Error::Refused(Refusal::Invalid(reason)))?;
         let request = RpcRequest::Propose(Request { key: Some(key), named: false, command });
         let deadline = Instant::now() + timeout.min(crate::limits::TIMEOUT_MAX);
         // Once an attempt may have been applied, a timeout must be reported as an unknown outcome.

@@ -27,7 +27,6 @@ use crate::resources::{
 use crate::shim::launch::Running;
 use crate::shim::link::Link;
 use crate::shim::protocol::{Order, Work};
-use crate::supervisor::probe;
 use crate::supervisor::state_file::{Line, NodeManagerState};
 use crate::unit::downtime::Downtime;
 use crate::{Result, files};
@@ -344,21 +343,4 @@ pub(super) fn order(config: &SupervisorConfig, boot_id: &str, server: &ServerNam
             unit_run: None,
         },
     }
-}
-
-/// Rejects a spec that cannot be run.
-pub(super) fn check(spec: &ServerSpec) -> Result<(), String> {
-    spec.check_readable()?;
-    if spec.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {
-        return Err("the command is empty".to_owned());
-    }
-    let texts = spec.command.iter().chain(&spec.stop_command).chain(spec.environment.values());
-    if texts.chain(spec.environment.keys()).any(|text| text.contains('\0')) {
-        return Err("the server spec contains a NUL byte".to_owned());
-    }
-    if spec.environment.keys().any(|key| key.is_empty() || key.contains('=')) {
-        return Err("an environment variable name is empty or contains `=`".to_owned());
-    }
-    resources::check(spec)?;
-    spec.check.as_ref().map_or(Ok(()), |check| probe::check(&check.probe))
 }

@@ -38,7 +38,7 @@ use self::held_mounts::HeldMounts;
 use self::leftovers::Leftovers;
 use self::setup::launch_in;
 use self::tokens::{PendingWrite, Tokens};
-use super::entry::{Entry, ExitReport, MountsFate, Notice, State, check, order};
+use super::entry::{Entry, ExitReport, MountsFate, Notice, State, order};
 use super::health::unit::Inherited;
 use super::{ServerReport, StartOrder, Started, StopMode, SupervisorConfig, SupervisorEvent, SupervisorEventKind};
 use crate::Result;
@@ -335,7 +335,7 @@ impl Owner {
     fn may_start(&mut self, order: &StartOrder) -> Result<()> {
         let StartOrder { server, spec, token, deadline, .. } = order;
         let name = || server.to_string();
-        check(spec).map_err(|why| Error::BadOrder { server: name(), why })?;
+        spec.check_runnable().map_err(|why| Error::BadOrder { server: name(), why })?;
 
         // The token and the deadline show whether the lease behind the order can still be valid.
         let seen = self.tokens.highest(server)?;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use leaseward_os::{Account, clean_command, kill_group, spawn_blocking};
 use leaseward_state::Failure;
-use leaseward_state::server::{CheckContext, HealthCheck, Probe, ServerKind, ServerSpec};
-use leaseward_state::text::{program_name, without_credentials};
+use leaseward_state::server::{CheckContext, HealthCheck, HttpTarget, Probe, ServerKind, ServerSpec};
+use leaseward_state::text::program_name;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -220,34 +220,8 @@ async fn within<E: Into<Failure>>(limit: Duration, check: impl Future<Output = R
     tokio::time::timeout(limit, check).await.map_err(timed_out)?.map_err(Into::into)
 }
 
-/// Returns why a probe can never succeed as it is written.
-pub(crate) fn check(probe: &Probe) -> Result<(), String> {
-    match probe {
-        Probe::Process => Ok(()),
-        Probe::Tcp(address) => match address.rsplit_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
-            _ => Err(format!("check.tcp `{address}` is not host:port")),
-        },
-        Probe::Http(url) => split_url(url).map(|_| ()),
-        Probe::Command { command, .. } if command.is_empty() => Err("check.command is empty".to_owned()),
-        Probe::Command { .. } => Ok(()),
-    }
-}
-
-/// Returns host with port as sent, the address to connect to, and the path.
-pub(crate) fn split_url(url: &str) -> Result<(&str, String, &str), String> {
-    let invalid = || format!("check.http `{}` is not http://host[:port][/path]", without_credentials(url));
-    let rest = url.strip_prefix("http://").ok_or_else(invalid)?;
-    let (host, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
-    if host.is_empty() || url.contains(|c: char| c.is_ascii_control() || c == ' ') {
-        return Err(invalid());
-    }
-    let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    Ok((host, if has_port { host.to_owned() } else { format!("{host}:80") }, path))
-}
-
 async fn get(url: &str) -> Result<(), String> {
-    let (host, address, path) = split_url(url)?;
+    let HttpTarget { host, address, path } = HttpTarget::parse(url)?;
     let mut stream = TcpStream::connect(address).await.map_err(|e| format!("connect: {e}"))?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: leaseward\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.map_err(|e| format!("send: {e}"))?;
@@ -313,12 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_and_status_lines_are_parsed() {
-        assert_eq!(split_url("http://h:8/a?b").unwrap(), ("h:8", "h:8".to_owned(), "/a?b"));
-        assert_eq!(split_url("http://h").unwrap(), ("h", "h:80".to_owned(), "/"));
-        for invalid in ["https://h/", "h:8", "http://", "http://h/a b", "http://h/\r\nX: y"] {
-            assert!(split_url(invalid).is_err(), "{invalid:?}");
-        }
+    fn status_lines_are_parsed() {
         assert_eq!(status("HTTP/1.1 204 No Content\r"), Some(204));
         assert_eq!(status("HTTP/1.0 503\r"), Some(503));
         assert_eq!(status("SSH-2.0-OpenSSH"), None);

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use leaseward_state::command::{check_names, is_decodable, is_key_traffic};
 use leaseward_state::feature::PREVIOUS_LEVEL;
-use leaseward_state::format::check_storable;
+use leaseward_state::format::check_specs;
 use leaseward_state::limits::REPLIES_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
 use leaseward_state::{Code, Command, Failure, Request, RequestKey, Revision, Term};
@@ -252,7 +252,7 @@ impl Forwarder {
             return Err(Failure::coded(Code::LimitReached, reason).into());
         }
         check_names(&request.command).map_err(|bad| Failure::coded(Code::Invalid, bad.to_string()))?;
-        check_storable(&request.command).map_err(|reason| Failure::coded(Code::Invalid, reason))?;
+        check_specs(&request.command).map_err(|reason| Failure::coded(Code::Invalid, reason))?;
         if request.command.is_internal() {
             return Err(Failure::coded(Code::OutdatedView, "only the leader can propose an internal command").into());
         }

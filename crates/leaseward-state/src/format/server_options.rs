@@ -79,8 +79,7 @@ pub(super) fn lower(spec: &ServerSpec) -> Cow<'_, BTreeMap<String, String>> {
 }
 
 /// Returns whether the stored form keeps this name for itself, so that no variable of a server can have it.
-#[must_use]
-pub fn is_reserved_variable(name: &str) -> bool {
+pub(super) fn is_reserved_variable(name: &str) -> bool {
     name == KEY
 }
 

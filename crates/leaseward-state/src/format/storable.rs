@@ -1,4 +1,4 @@
-//! Refuses a spec whose text would be read back as a setting.
+//! Refuses a new spec that no agent could run, or whose text would be read back as a setting.
 //!
 //! The check must come before the command is encoded: afterwards the text and the setting are the same bytes.
 
@@ -7,19 +7,24 @@ use super::probe;
 use super::server_options::is_reserved_variable;
 use crate::command::Command;
 use crate::server::ServerSpec;
+use crate::timer::TimerCommand;
 
-/// Checks that each spec in a command keeps its meaning when it is stored.
+/// Checks that an agent can run each spec in a command, and that it keeps its meaning when it is stored.
 ///
 /// # Errors
-/// The key that cannot be stored, and the fix.
-pub fn check_storable(command: &Command) -> Result<(), String> {
+/// The key that is wrong, and the fix.
+pub fn check_specs(command: &Command) -> Result<(), String> {
     match command {
-        Command::Atomic { commands, .. } => commands.iter().try_for_each(check_storable),
+        Command::Atomic { commands, .. } => commands.iter().try_for_each(check_specs),
         Command::As { command, .. } | Command::Authorized { command, .. } | Command::Extended { put: command, .. } => {
-            check_storable(command)
+            check_specs(command)
         }
-        Command::PutServer { spec, .. } => spec.check_storable(),
+        Command::PutServer { spec, .. } => spec.check_storable().and_then(|()| spec.check_runnable()),
         Command::PutSet { spec, .. } => spec.check_storable(),
+        Command::Timer(timer) => match &**timer {
+            TimerCommand::Put(_, spec, _) => spec.check_runnable(),
+            _ => Ok(()),
+        },
         _ => Ok(()),
     }
 }
@@ -53,7 +58,7 @@ mod tests {
         spec.hooks.insert(HookStep::PreStart, Hook::new(command, 1));
         let put = Command::PutServer { server: "web".parse().unwrap(), spec: spec.into(), if_version: None };
         let command = Box::new(Command::Atomic { conditions: Vec::new(), commands: vec![put] });
-        let refusal = check_storable(&Command::As { principal: Principal::Anonymous(String::new()), command });
+        let refusal = check_specs(&Command::As { principal: Principal::Anonymous(String::new()), command });
         assert!(refusal.unwrap_err().starts_with("`hooks.pre_start.command` cannot begin with `/dev/null/user www`"));
     }
 }

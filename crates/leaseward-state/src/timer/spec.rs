@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::doc::document;
 use crate::limits::{LOCK_DELAY_MS_MAX, SPEC_BYTES_MAX, TIMER_DURATION_MS_MAX, TIMER_INTERVAL_MS_MIN};
 use crate::name::MachineName;
+use crate::process::check_optional;
 use crate::refusal::Refusal;
 use crate::server::FenceLevel;
 
@@ -116,7 +117,17 @@ impl TimerSpec {
         self.candidates.is_empty() || self.candidates.iter().any(|candidate| candidate.as_str() == name)
     }
 
-    /// Checks everything but the meaning of a cron expression and its time zone.
+    /// Checks that an agent can run the spec, on a machine that has its program and its user.
+    ///
+    /// # Errors
+    /// The first key that is wrong, and the fix.
+    pub fn check_runnable(&self) -> Result<(), String> {
+        self.check()?;
+        check_optional("user", self.user.as_ref())
+    }
+
+    /// Checks the rules of the state machine, which cannot change: see [`Self::check_runnable`] for a new spec. Neither
+    /// checks the meaning of a cron expression and its time zone.
     ///
     /// # Errors
     /// The rule that the spec breaks.

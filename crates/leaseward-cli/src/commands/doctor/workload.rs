@@ -117,7 +117,7 @@ impl Workload {
         self.key_bytes = keys.map(|(status, policy)| status.quota_bytes + policy.effective_bytes);
         findings.push(ok("cluster", format!("servers: {}, config sets: {}", servers.items.len(), sets.items.len())));
         for server in servers.items {
-            match server.spec.to_spec() {
+            match server.spec.to_stored() {
                 Ok(spec) => {
                     self.servers.entry(server.name).or_insert((spec, unit_of(&server.spec), Source::Cluster));
                 }

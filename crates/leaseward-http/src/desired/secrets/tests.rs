@@ -9,7 +9,7 @@ const SPECS: [(Kind, &str); 7] = [
     (
         Kind::Server,
         "command = CMD\nstop = CMD\nreload = CMD\nenv.A = 'hunter2'\nlabels.command = 'kept'\n\
-         check = { type = 'http', url = 'http://ann:hunter2@host/kept?key=hunter2' }\n\
+         check = { type = 'http', url = 'http://host/kept?key=hunter2' }\n\
          standby_check.command = CMD\npreference_check.command = CMD\nhooks.fence.command = CMD\n\
          [[mounts]]\ndevice = '//ann:hunter2@nas/a'\nat = '/a'\ntype = 'cifs'\noptions = ['ro', 'password=hunter2']",
     ),
@@ -69,7 +69,7 @@ fn placeholder_survives_edits_beside_it_but_not_in_it() {
     let Ok(Spec::Server(file)) = edited("\"/bin/db\"", "\"/bin/db2\", \"-v\"") else { panic!() };
     assert_eq!(file.command, ["/bin/db2", "-v", "-p", MARK]);
     for (old, new, key) in
-        [("@host", "@other", "`check.url`"), ("env.A", "env.B", "`env.B`"), ("\"/a\"", "\"/b\"", "`mounts./b")]
+        [("//host", "//other", "`check.url`"), ("env.A", "env.B", "`env.B`"), ("\"/a\"", "\"/b\"", "`mounts./b")]
     {
         assert!(edited(old, new).unwrap_err().detail.starts_with(key));
     }

@@ -54,29 +54,26 @@ impl ServerFile {
     /// Returns the spec to store.
     ///
     /// # Errors
-    /// As [`Self::to_spec`], and for a spec with a `todo`.
+    /// As [`Self::to_spec`], for a spec that no agent could run, and for one with a `todo`.
     pub fn to_stored(&self) -> Result<ServerSpec, Box<Problem>> {
         if let Some(todo) = self.todo.first() {
             return Err(invalid(format!(
                 "`todo` marks this spec as unsafe: do each item, then delete the key. {todo}"
             )));
         }
-        self.to_spec()
+        let spec = self.to_spec()?;
+        spec.check_runnable().map_err(invalid)?;
+        Ok(spec)
     }
 
     /// Returns the spec, with every default filled in. Convert a new key here and in `from_spec`.
+    ///
+    /// It also converts a stored spec that no agent could run, so that it can be compared with its correction.
     ///
     /// # Errors
     /// A [`Problem`] that names the key: LW0101, or LW0107 for what is not supported yet.
     pub fn to_spec(&self) -> Result<ServerSpec, Box<Problem>> {
         let kind = self.server_kind();
-        if kind.has_command() && self.command.first().is_none_or(String::is_empty) {
-            return Err(invalid(
-                "`command` needs a program, such as [\"/usr/bin/pay\", \"--port\", \"80\"]; only a spec with `unit`, \
-                 `ocf`, `vips` or `mounts` can omit it",
-            ));
-        }
-
         let candidates = self
             .candidates
             .iter()
@@ -85,10 +82,6 @@ impl ServerFile {
             .anti_affinity
             .iter()
             .map(|name| ServerName::new(name.as_str()).map_err(|error| invalid(format!("`anti_affinity`: {error}"))));
-
-        if self.state_file.as_ref().is_some_and(|path| !path.starts_with('/')) {
-            return Err(invalid("`state_file` must be an absolute path"));
-        }
 
         let requires_fence = FenceLevel::from(self.requires_fence.unwrap_or(Fence::F1));
 
@@ -128,7 +121,7 @@ impl ServerFile {
                 self.start_timeout.unwrap_or(START_TIMEOUT),
                 self.stop_grace.unwrap_or(STOP_GRACE),
             )?,
-            limits: self.limits.map(LimitsFile::to_limits).transpose()?.unwrap_or_default(),
+            limits: self.limits.map(LimitsFile::to_limits).unwrap_or_default(),
             state_file: self.state_file.clone(),
             manager: match self.manager.unwrap_or_default() {
                 ManagerFile::Agent => ManagerKind::Agent,
@@ -291,18 +284,6 @@ impl CheckFile {
             (.., Some(command)) => Probe::Command { command, context },
             _ => Probe::Process,
         };
-        match &probe {
-            Probe::Tcp(address) if !address.contains(':') => {
-                return Err(invalid("`check.address` needs a port, such as 127.0.0.1:80"));
-            }
-            Probe::Http(url) if !url.starts_with("http://") => {
-                return Err(invalid("`check.url` must start with http://"));
-            }
-            Probe::Command { command, .. } if command.is_empty() => {
-                return Err(invalid("`check.command` needs a program"));
-            }
-            _ => {}
-        }
 
         let interval = self.interval.unwrap_or(CHECK_INTERVAL);
         if interval.millis() == 0 {

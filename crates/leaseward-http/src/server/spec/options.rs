@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::format::is_reserved_variable;
 use leaseward_state::server::{OcfResource, Reload, ServerKind};
 use leaseward_state::{ServerName, ServiceName};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -53,10 +52,6 @@ pub(crate) struct OcfFile {
     monitor_timeout: Option<Duration>,
 }
 
-fn is_word(text: &str) -> bool {
-    text.starts_with(|c| c != '.') && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-}
-
 impl OcfFile {
     fn to_resource(&self) -> OcfResource {
         let text = |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -69,20 +64,10 @@ impl OcfFile {
     }
 
     fn validate(&self) -> Result<(), String> {
-        let resource = self.to_resource();
-        if !resource.agent.split_once(':').is_some_and(|(provider, kind)| is_word(provider) && is_word(kind)) {
-            return Err(format!("`ocf.agent` must be like \"heartbeat:anything\", not {:?}", self.agent));
+        match self.params.iter().find(|(_, value)| !(value.is_string() || value.is_boolean() || value.is_i64())) {
+            Some((name, _)) => Err(format!("`ocf.params.{name}` must be a string, an integer or a boolean")),
+            None => Ok(()),
         }
-        self.params.iter().try_for_each(|(name, value)| match value {
-            _ if !is_word(name) => Err(format!("`ocf.params`: {name:?} is not a valid parameter name")),
-            serde_json::Value::String(text) if !text.contains('\0') => Ok(()),
-            _ if value.is_boolean() || value.is_i64() => Ok(()),
-            _ => Err(format!("`ocf.params.{name}` must be a string without NUL, an integer or a boolean")),
-        })?;
-        if resource.monitor_interval_ms == 0 || resource.monitor_timeout_ms == 0 {
-            return Err("`ocf.monitor_interval` and `ocf.monitor_timeout` must be longer than 0s".to_owned());
-        }
-        Ok(())
     }
 }
 
@@ -101,9 +86,7 @@ impl From<OcfResource> for OcfFile {
 fn conflict(file: &ServerFile) -> Option<&'static str> {
     let (has_command, has_stop, is_ocf) = (!file.command.is_empty(), !file.stop.is_empty(), file.ocf.is_some());
     let has_signal = file.stop_signal.is_some() || file.reload_signal.is_some() && file.unit.is_none();
-    let is_relative = |path: &str| !path.starts_with('/');
     let rules = [
-        (file.env.keys().any(|name| is_reserved_variable(name)), "a name in `env` must not contain `=`"),
         (file.unit.is_some() && (has_command || is_ocf), "`unit` replaces `command` and `ocf`: keep only one of them"),
         (is_ocf && has_command, "`ocf` replaces `command`: remove one of them"),
         (is_ocf && file.check.is_some(), "with `ocf`, the agent's monitor action is the health check: remove `check`"),
@@ -112,17 +95,11 @@ fn conflict(file: &ServerFile) -> Option<&'static str> {
             "`type`, `stop`, `stop_signal` and `reload_signal` need a `command`",
         ),
         (file.pid_file.is_some() && file.kind != Some(ProcessType::Forking), "`pid_file` needs `type = \"forking\"`"),
-        (file.pid_file.as_deref().is_some_and(is_relative), "`pid_file` must be an absolute path"),
-        (
-            file.env_file.as_deref().is_some_and(|path| is_relative(path.trim_prefix('-'))),
-            "`env_file` must be an absolute path",
-        ),
         (has_stop && file.stop_signal.is_some(), "`stop` replaces `stop_signal`: remove one of them"),
         (
             !file.reload.is_empty() && file.reload_signal.is_some(),
             "`reload` replaces `reload_signal`: remove one of them",
         ),
-        (file.reload.first().is_some_and(String::is_empty), "`reload` needs a program"),
     ];
     rules.into_iter().find_map(|(is_broken, rule)| is_broken.then_some(rule))
 }

@@ -124,9 +124,6 @@ impl VipFile {
 
     pub(super) fn to_address(&self) -> Result<FloatingAddress, Box<Problem>> {
         let (ip, _) = self.parse_ip()?;
-        if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() && matches!(ip, IpAddr::V6(_)) {
-            return Err(invalid(format!("`vips.ip`: {ip} cannot be a floating address")));
-        }
         let network_fence = match self.fence.as_deref() {
             None => false,
             Some("nft") => true,
@@ -161,14 +158,11 @@ impl VipFile {
 
 impl MountFile {
     pub(super) fn to_mount(&self) -> Result<Mount, Box<Problem>> {
-        if !self.at.starts_with('/') || self.at.split('/').any(|part| part == "..") || self.at == "/" {
-            return Err(invalid(format!(
-                "`mounts.at` must be an absolute path below `/` without `..`, not \"{}\"",
-                self.at
-            )));
+        if self.at.split('/').any(|part| part == "..") {
+            return Err(invalid(format!("`mounts.at` must be an absolute path without `..`, not \"{}\"", self.at)));
         }
-        if self.device.is_empty() || self.fs_type.is_empty() {
-            return Err(invalid("`mounts` needs a `device` and a `type`"));
+        if self.fs_type.is_empty() {
+            return Err(invalid("`mounts` needs a `type`"));
         }
         let (device, at, fs_type) = (self.device.clone(), self.at.clone(), self.fs_type.clone());
         Ok(Mount { device, at, fs_type, options: self.options.clone() })
@@ -181,15 +175,12 @@ impl MountFile {
 }
 
 impl LimitsFile {
-    pub(super) fn to_limits(self) -> Result<ResourceLimits, Box<Problem>> {
-        if self.memory_mib == Some(0) || self.cpu_percent == Some(0) || self.processes == Some(0) {
-            return Err(invalid("`limits` must be greater than 0; omit a key for no limit"));
-        }
-        Ok(ResourceLimits {
+    pub(super) fn to_limits(self) -> ResourceLimits {
+        ResourceLimits {
             memory_bytes: self.memory_mib.map(|mib| mib.saturating_mul(MIB)),
             cpu_percent: self.cpu_percent,
             processes: self.processes,
-        })
+        }
     }
 
     pub(super) fn from_limits(limits: ResourceLimits) -> Option<Self> {
@@ -235,9 +226,6 @@ pub(super) fn to_hooks(
             return Err(invalid(format!(
                 "`hooks.{name}.timeout` is longer than `{key}` ({limit}): raise `{key}` or lower the timeout"
             )));
-        }
-        if timeout_ms == 0 {
-            return Err(invalid(format!("`hooks.{name}.timeout` must be longer than 0s")));
         }
 
         // The codes are always stored, because a hook that lists none has those of an earlier release.

@@ -170,6 +170,11 @@ fn invalid_resources_are_refused_with_the_key() {
         ("anti_affinity = [\"a b\"]", "`anti_affinity`"),
         ("state_file = \"pay.state\"", "`state_file`"),
         ("requires_fence = \"F5\"", "`grace`"),
+        ("mounts = [{ device = '/dev/x', at = '/.', type = 'ext4' }]", "`mounts.at`"),
+        ("mounts = [{ device = '/dev/x', at = '/a', type = 'ext4', options = [\"\\u0000\"] }]", "NUL"),
+        ("vips = [{ ip = '10.0.0.51', interface = 'eth0:1' }]", "`vips.interface`"),
+        ("limits.processes = 5000000", "`limits.processes`"),
+        ("check = { type = 'tcp', address = ':8080' }", "line 2: `check.address`"),
     ] {
         let problem = ServerFile::from_toml(&format!("command = [\"a\"]\n{text}")).expect_err(text);
         assert!(problem.detail.contains(reason), "{text}: {}", problem.detail);

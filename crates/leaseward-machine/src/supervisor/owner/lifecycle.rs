@@ -34,7 +34,7 @@ use crate::shim::launch::{
 };
 use crate::shim::protocol::{Order, Request};
 use crate::shim::unfenced;
-use crate::supervisor::entry::{Entry, ExitReport, Notice, State, Verdict, check, order};
+use crate::supervisor::entry::{Entry, ExitReport, Notice, State, Verdict, order};
 use crate::supervisor::health::unit::TimedUnit;
 use crate::supervisor::health::{self};
 use crate::supervisor::probe::Prober;
@@ -201,7 +201,7 @@ impl Owner {
         let fits =
             entry.spec.runs_alike(&spec) || address_version.is_some() && entry.spec.changes_only_addresses(&spec);
         let is_overtaken = address_version.is_some() && address_version < entry.upkeep.version;
-        if matches!(entry.state, State::Over(_)) || !fits || is_overtaken || check(&spec).is_err() {
+        if matches!(entry.state, State::Over(_)) || !fits || is_overtaken || spec.check_runnable().is_err() {
             return;
         }
         info!(%server, %token, "server spec updated without a restart");

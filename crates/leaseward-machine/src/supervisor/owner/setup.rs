@@ -101,7 +101,7 @@ impl Owner {
         let State::Ending { stuck: Some(stuck), backoff, .. } = &mut entry.state else { return };
         let record = resources::record(&Files::new(&self.config.run_dir, server.as_str()));
         let spec = corrected(&entry.spec, newer, stuck, record.ok().flatten().and_then(|record| record.failed_setup));
-        if spec != entry.spec && resources::check(&spec).is_ok() {
+        if spec != entry.spec && newer.check_runnable().is_ok() {
             info!(%server, %token, "retrying the teardown with the corrected spec");
             entry.spec = spec;
             backoff.reset();
