@@ -75,6 +75,7 @@ mod server_operations;
 mod service_migration;
 mod service_network;
 mod services;
+mod spec_rules;
 mod ssh;
 mod sync;
 mod timed;

@@ -90,7 +90,9 @@ async fn explanations_give_causes_and_hide_output_from_restricted_readers() {
     }
     let fails = "['sh', '-c', 'echo $KEY; test -e $OK']";
     let env = format!("env = {{ KEY = 'hunter2', OK = {:?} }}", site.path("ok"));
+    site.works("leaseward machine label n1 a=b");
     apply(&site, "timer", "job", &format!("cron = '0 0 29 2 *'\ncommand = {fails}\nlabels = {{ a = 'b' }}\n{env}"));
+    site.works("leaseward machine label n1 a=c");
     prints(&site, "leaseward explain timer/job", &["WAITING", "machine/n1", "lacks the label a=b"]);
     site.fails("leaseward wait timer/job=scheduled --timeout 1s", "explain timer/job");
     site.works("leaseward machine label n1 a=b; leaseward wait timer/job=scheduled; ! leaseward timer run job");

@@ -22,6 +22,8 @@ mod lease;
 mod leasing;
 #[path = "args/local.rs"]
 mod local;
+#[path = "args/logs.rs"]
+pub(crate) mod logs;
 #[path = "args/machine.rs"]
 mod machine;
 #[path = "notify/args.rs"]

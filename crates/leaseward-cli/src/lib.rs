@@ -19,6 +19,7 @@ mod desired;
 mod dry_run;
 mod help;
 mod kv;
+mod logs;
 mod notify;
 mod output;
 #[cfg(test)]
@@ -29,6 +30,7 @@ mod service;
 mod session;
 mod settings;
 mod spec_file;
+mod spec_machines;
 mod spec_secrets;
 mod telemetry;
 mod timer;

@@ -78,6 +78,7 @@ pub mod problems {
         fit_counts, halt, is_reported_failed, is_unreachable, link_outage, status_text,
     };
     pub use crate::problems::services::{ServiceStage, force_command, replica_failure, service_status};
+    pub use crate::problems::specs::timer_obstacles;
     pub use crate::problems::text::duration_text;
     pub use crate::problems::{Sources, list};
     pub use crate::survey::{NodeResponse, Survey, SurveyedNode};

@@ -4,6 +4,7 @@ pub(crate) mod handle;
 pub mod readiness;
 pub(crate) mod reporter;
 pub(crate) mod resume;
+pub(crate) mod sets;
 mod settings;
 
 use std::time::Duration;
@@ -17,6 +18,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
+use self::sets::SharedSets;
 pub use self::settings::AgentConfig;
 use crate::client::Client;
 use crate::client::keepalive::{Keeper, SessionStatus};
@@ -30,6 +32,7 @@ pub(crate) struct AgentContext<'a> {
     pub(crate) supervisor: &'a Supervisor,
     pub(crate) keepalive: &'a Keeper,
     pub(crate) fence: FenceLevel,
+    pub(crate) sets: watch::Receiver<SharedSets>,
     /// Whether this is the agent's first session, which takes over what the previous agent has left.
     pub(crate) is_first: bool,
     /// Cancelled when the agent exits without a hand-over of its work, so that the next agent adopts it.

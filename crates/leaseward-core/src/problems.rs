@@ -25,6 +25,7 @@ mod readers;
 pub(crate) mod servers;
 pub(crate) mod services;
 mod sites;
+pub(crate) mod specs;
 mod strays;
 pub(crate) mod text;
 mod tokens;
@@ -69,6 +70,7 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     problems.extend(objects::config(state, sources.lost_versions));
     problems.extend(exposure::find(replica, state));
     problems.extend(services::find(state));
+    problems.extend(specs::find(state));
     problems.extend(objects::others(state, now_ms));
     problems.extend(tokens::find(survey, state, now_ms));
     problems.extend(upgrade::find(survey, state, now_ms));

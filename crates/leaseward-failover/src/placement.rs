@@ -512,21 +512,14 @@ pub(crate) fn awaits_set(state: &State, spec: &ServerSpec, machine: &MachineName
     missing_sets(state, spec, machine).next().is_some()
 }
 
-/// Returns the config sets that a server would wait for on a machine: no version is installed, and no operator has
-/// disabled the member. As in the agent, files do not count if the machine is no longer a member of their set.
+/// Returns the config sets that a server would wait for on a machine.
 fn missing_sets<'a>(
     state: &'a State,
     spec: &'a ServerSpec,
     machine: &'a MachineName,
 ) -> impl Iterator<Item = SetName> + 'a {
     let sets = spec.needs_sets.iter().filter_map(|set| SetName::new(set.clone()).ok());
-    sets.filter(|set| {
-        let set_and_machine = state.set(set).zip(state.machine(machine));
-        let has_none =
-            |sync: &MemberSync| sync.applied == 0 && sync.state != SyncState::Disabled || sync.state.is_gone();
-        set_and_machine.is_some_and(|(set, machine)| !set.spec.is_for(&machine.profile.labels))
-            || state.sync(set, machine).is_none_or(has_none)
-    })
+    sets.filter(|set| state.lacks_set(set, machine))
 }
 
 /// Returns whether a machine should get a config set, and has neither rejected it nor lost its directory.

@@ -1,5 +1,5 @@
-//! Checks, before a server spec is committed, whether the cluster could ever run it. Pure, and not used by the
-//! planner.
+//! Checks, before a spec that names machines is committed, whether the cluster could ever run it. Pure, and not used
+//! by the planner.
 //!
 //! Invariant: only problems that waiting cannot fix are refused. Nothing is refused while the cluster has no
 //! machines, so an operator can define servers first.
@@ -7,8 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Server, ServerSpec};
-use leaseward_state::{Command, MachineName, ServerName, State};
+use leaseward_state::timer::TimerSpec;
+use leaseward_state::{Command, MachineName, ServerName, SetName, State};
 
 use crate::placement::{Unfit, able, candidates, members};
 use crate::predict::state_after;
@@ -75,6 +77,51 @@ pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<Uns
         return None;
     }
     shortage_without_largest(state, &fit, others, Some(spec))
+}
+
+/// Returns why no machine could run a timer's command, if none could. `missing_set` names a config set that keeps the
+/// timer from a machine that is otherwise fit.
+#[must_use]
+pub fn timer_misfit(
+    state: &State,
+    timer: &TimerSpec,
+    missing_set: impl Fn(&MachineName) -> Option<SetName>,
+) -> Option<String> {
+    // The candidates of a timer without a command are programs, which the cluster does not know in advance.
+    if timer.command.is_empty() {
+        return None;
+    }
+    let needs =
+        ServerSpec { labels: timer.labels.clone(), requires_fence: timer.requires_fence, ..ServerSpec::new([""; 0]) };
+    reasons_of_all(state, &timer.candidates, |machine, profile| match able(&needs, profile) {
+        Ok(()) => missing_set(machine).map(|set| format!("config/{set} is missing")),
+        Err(Unfit::Manager) => Some("managed by a control script, which runs no timers".to_owned()),
+        Err(reason) => Some(reason.to_string()),
+    })
+}
+
+/// Returns why the `candidates` of a new cluster policy would leave servers without a machine, if they would.
+#[must_use]
+pub fn policy_misfit(state: &State, candidates: &[MachineName]) -> Option<String> {
+    reasons_of_all(state, candidates, |_, _| None).filter(|_| state.policy().candidates != candidates)
+}
+
+/// Returns the obstacle of each candidate, if each has one. Without `candidates`, every machine is one.
+fn reasons_of_all(
+    state: &State,
+    candidates: &[MachineName],
+    obstacle: impl Fn(&MachineName, &MachineProfile) -> Option<String>,
+) -> Option<String> {
+    let mut all = state.machines().map(|(name, _)| name).peekable();
+    all.peek()?;
+    let reasons = candidates.iter().chain(all.take_while(|_| candidates.is_empty())).map(|machine| {
+        let reason = match state.machine(machine) {
+            Some(record) => obstacle(machine, &record.profile)?,
+            None => Unfit::Unknown.to_string(),
+        };
+        Some(format!("{machine}: {reason}"))
+    });
+    Some(reasons.collect::<Option<Vec<_>>>()?.join("; "))
 }
 
 /// Returns why no machine of `pool` could ever run the server's whole group, if none could.

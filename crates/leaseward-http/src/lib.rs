@@ -18,6 +18,7 @@
 //! This crate is internal to `leaseward`: its interface can change in any release.
 
 pub mod access;
+mod agent_logs;
 mod api;
 mod apply;
 mod capabilities;

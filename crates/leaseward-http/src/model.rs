@@ -79,5 +79,5 @@ pub use crate::server::spec::routes::RouteFile;
 pub use crate::server::spec::{CheckFile, CheckKind, ManagerFile, RestartFile, ServerFile};
 pub use crate::service::model::{ReplicaPhase, Service, ServiceFailure, ServiceList, ServicePhase, ServiceReplica};
 pub use crate::service::spec::{ServiceCheckFile, ServiceFile, ServicePolicy};
-pub use crate::timer::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerHistory, TimerList};
+pub use crate::timer::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerHistory, TimerList, TimerOutput};
 pub use crate::timer::spec::{MisfirePolicy, TimerFile};

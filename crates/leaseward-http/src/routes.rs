@@ -53,6 +53,20 @@ pub(crate) struct RemovalParams {
     pub(crate) force: bool,
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct CandidatesParams {
+    /// Accept the spec even if no known machine meets its requirements.
+    #[serde(default)]
+    pub(crate) force: bool,
+}
+
+/// Refuses a spec of a `kind` in the same words as a server.
+pub(crate) fn no_eligible_machine(kind: &str, reasons: &str) -> Box<crate::model::Problem> {
+    problem::of(Code::NoEligibleMachine, format!("no machine meets the {kind}'s requirements: {reasons}")).into()
+}
+
 /// Returns the fault for a removal that needs `force`.
 pub(crate) fn needs_force(refusal: &Refusal) -> Fault {
     let mut problem = problem::of(Code::WrongState, refusal.to_string());

@@ -9,6 +9,7 @@
 
 pub(crate) mod events;
 pub(crate) mod explain;
+mod logs;
 pub(crate) mod model;
 pub(crate) mod routes;
 pub(crate) mod spec;

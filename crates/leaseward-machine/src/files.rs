@@ -316,11 +316,25 @@ pub(crate) fn log_path(dir: &Path, server: &ServerName) -> PathBuf {
     dir.join(format!("{server}.log"))
 }
 
+/// Returns the name of a job's log without its suffix, such as `timer%report`. No server has a `%` in its name.
+pub(crate) fn job_log_stem(lease: &str) -> String {
+    lease.replace('/', "%")
+}
+
+/// Returns the log of all jobs under a lease.
+pub(crate) fn job_log_path(dir: &Path, lease: &str) -> PathBuf {
+    dir.join(format!("{}.log", job_log_stem(lease)))
+}
+
+/// Returns the directories that hold the records of jobs.
+pub(crate) fn job_dirs(run_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(run_dir.join(JOBS_DIR)).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
 /// Returns the process IDs of the shims that `run_dir` records as running. For simulating the crash of a whole machine.
 #[must_use]
 pub fn live_shims(run_dir: &Path) -> Vec<u32> {
-    let workers = fs::read_dir(run_dir.join(JOBS_DIR)).into_iter().flatten().flatten().map(|entry| entry.path());
-    workers.chain([run_dir.to_owned()]).flat_map(|dir| live_records(&dir)).map(|live| live.shim.pid).collect()
+    job_dirs(run_dir).chain([run_dir.to_owned()]).flat_map(|dir| live_records(&dir)).map(|live| live.shim.pid).collect()
 }
 
 /// Returns the records of the shims that run.

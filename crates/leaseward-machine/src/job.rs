@@ -1,7 +1,7 @@
 //! Runs one attempt of a timer's command, so that it outlives its agent as a server does.
 //!
-//! The job has a server's shim, socket and records, and the clean environment of a server. It has no restarts and no
-//! log: only the end of its output is kept.
+//! The job has a server's shim, socket and records, and a server's clean environment and log. It has no restarts. The
+//! end of its output is also kept apart, for the timer's history.
 //!
 //! Invariant: the shim records the job before its first instruction, and only if its agent is still connected. One
 //! record remains until [`Job::remove`]. So a job without a record has not started, and no earlier agent can start it.
@@ -46,6 +46,17 @@ pub struct JobExit {
     pub was_stopped: bool,
 }
 
+/// The files of a job besides its records.
+#[derive(Debug, Clone, Copy)]
+pub struct JobFiles<'a> {
+    /// As a server's `env_file`.
+    pub env_file: Option<&'a str>,
+    /// The absolute path of the directory with the logs.
+    pub log_dir: &'a Path,
+    /// The line that precedes the job's output in its log.
+    pub heading: &'a str,
+}
+
 impl Job {
     /// Returns the job of a grant, with its records in `dir`.
     #[must_use]
@@ -62,19 +73,22 @@ impl Job {
         &self,
         order: GuardOrder,
         timer: &TimerSpec,
+        JobFiles { env_file, log_dir, heading }: JobFiles<'_>,
         stop_lead: Duration,
         unfenced: bool,
     ) -> Result<Guarded> {
         let text = |text: &OsString| text.to_string_lossy().into_owned();
         let spec = ServerSpec {
             environment: order.environment.iter().map(|(name, value)| (text(name), text(value))).collect(),
+            env_file: env_file.map(str::to_owned),
             user: timer.user.clone(),
             directory: timer.directory.clone(),
             stop_grace_ms: timer.stop_grace_ms,
             ..ServerSpec::new(order.command.iter().map(text))
         };
         let stop_lead_ms = stop_lead.as_millis() as u64;
-        let job = JobOrder { dir: self.dir.clone(), started: BootInstant::now(), stop_lead_ms };
+        let (log, heading) = (files::job_log_path(log_dir, order.lease.as_str()), heading.to_owned());
+        let job = JobOrder { dir: self.dir.clone(), started: BootInstant::now(), stop_lead_ms, log, heading };
         let work = Work::Captured { spec: spec.into(), files_open: file_limit::before() };
         Guarded::start(order, unfenced, Some((work, job)), timer.stop_grace_ms).await.map_err(|failure| failure.error)
     }

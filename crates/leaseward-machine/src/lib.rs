@@ -53,7 +53,7 @@ pub use error::Error;
 pub use files::{DURABLE_LINK, JOBS_DIR, live_shims};
 pub use guarded::{GuardOrder, Guarded};
 pub use hook::HookOutcome;
-pub use job::{Job, JobExit};
+pub use job::{Job, JobExit, JobFiles};
 pub use os::clock::{BootInstant, boot_id};
 pub use os::disk::disk_faults;
 pub use piped::run_piped;
@@ -62,7 +62,7 @@ pub use shim::context::{Exec, ExecFailure, ExecOutput};
 pub use spawn_error::SpawnError;
 pub use supervisor::owner::held_mounts::HeldMounts;
 pub use supervisor::{
-    Adopted, StartOrder, StopMode, Supervisor, SupervisorConfig, SupervisorEvent, SupervisorEventKind, logs,
+    Adopted, StartOrder, StopMode, Supervisor, SupervisorConfig, SupervisorEvent, SupervisorEventKind, logs, timer_logs,
 };
 pub use unit::guard::UnitGuards;
 pub use unit::inspect::{UnitInspection, inspect_unit};

@@ -586,16 +586,28 @@ impl Supervisor {
 /// # Errors
 /// As those of [`Supervisor::logs`].
 pub fn logs(log_dir: &Path, server: &ServerName, last_lines: usize) -> Result<Vec<String>> {
-    let path = files::log_path(log_dir, server);
-    let mut lines = match tail(&path, last_lines) {
+    read_log(&files::log_path(log_dir, server), server.as_str(), last_lines)
+}
+
+/// As [`logs`], for the jobs of a timer.
+///
+/// # Errors
+/// As those of [`Supervisor::logs`].
+pub fn timer_logs(log_dir: &Path, timer: &leaseward_state::TimerName, last_lines: usize) -> Result<Vec<String>> {
+    let lease = timer.lease();
+    read_log(&files::job_log_path(log_dir, lease.as_str()), lease.as_str(), last_lines)
+}
+
+fn read_log(path: &Path, name: &str, last_lines: usize) -> Result<Vec<String>> {
+    let mut lines = match tail(path, last_lines) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(Error::NotHere { server: server.to_string() });
+            return Err(Error::NotHere { server: name.to_owned() });
         }
-        read => read.map_err(io_error("read", &path))?,
+        read => read.map_err(io_error("read", path))?,
     };
     if lines.len() < last_lines {
         // The log may just have been rotated. A rotated file that is missing or unreadable adds no lines.
-        let mut earlier = tail(&files::rotated_log_path(&path), last_lines - lines.len()).unwrap_or_default();
+        let mut earlier = tail(&files::rotated_log_path(path), last_lines - lines.len()).unwrap_or_default();
         earlier.append(&mut lines);
         lines = earlier;
     }

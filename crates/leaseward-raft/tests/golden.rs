@@ -325,7 +325,8 @@ fn wire_types() {
     check_enum!("about", samples::agent_query_kinds(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
         AgentQueryKind::Act(_), AgentQueryKind::Directory(_), AgentQueryKind::Unit(_),
-        AgentQueryKind::UnitSetup { .. }, AgentQueryKind::BusyMounts(_), AgentQueryKind::PrivateMode(_));
+        AgentQueryKind::UnitSetup { .. }, AgentQueryKind::BusyMounts(_), AgentQueryKind::PrivateMode(_),
+        AgentQueryKind::TimerLogs { .. });
     check_enum!("told", samples::agent_query_results(), AgentQueryResult:
         AgentQueryResult::Lines(_), AgentQueryResult::NotHere, AgentQueryResult::Failed { .. },
         AgentQueryResult::Tree(_), AgentQueryResult::Pieces(_), AgentQueryResult::Pending, AgentQueryResult::Done,

@@ -139,6 +139,9 @@ pub(crate) const ADDRESS_CHANGES: u32 = 31;
 /// Routes follow a server, a link-local address belongs to its interface, and agents test their links.
 pub(crate) const GATEWAYS: u32 = 31;
 
+/// A timer may have an `env_file`, and need config sets. Agents serve the logs of timers.
+pub const TIMER_FILES: u32 = 31;
+
 /// A node holds an idle agent's `MachinePoll` for a minute. This depends on the node's level, not on the cluster's.
 pub const IDLE_MACHINE_POLL: u32 = 31;
 

@@ -58,6 +58,32 @@ async fn history_shows_why_a_run_failed() {
 }
 
 #[tokio::test]
+async fn job_waits_for_its_config_reads_its_env_file_and_logs_all_output() {
+    let mut site = site().await;
+    site.join("m1", "member").await;
+    let keys = "config = ['app']\ncommand = ['sh', '-c', 'echo $LEASEWARD_MACHINE ${#SECRET}; seq 5000']";
+    define(&site, "a/b", &format!("{keys}\nenv_file = {:?}", site.path("job.env")));
+    site.until("leaseward status | grep 'timer a/b has no machine: m1: config/app is missing'").await;
+    site.fails("leaseward timer logs a/b", "has not run yet");
+
+    site.works(
+        "echo SECRET=hunter2 >job.env; mkdir app; echo a >app/a; leaseward machine label m1 app=yes
+         leaseward config policy app members.app=yes; leaseward config publish app app",
+    );
+    site.works("leaseward timer run a/b; leaseward timer run a/b");
+    site.until("leaseward timer logs a/b --lines 20000 | grep -cx 5000 | grep -x 2").await;
+    let log = site.works("leaseward timer logs a/b --lines 20000");
+    assert_eq!((log.matches(", attempt 1\nm1 7\n1\n2\n").count(), log.lines().count()), (2, 10_005));
+    site.fails("leaseward timer logs a/b --machine n1", "has no logs on n1");
+    let shown = site.works("leaseward timer get a/b -o toml; leaseward timer history a/b -o json");
+    assert!(shown.contains("job.env") && !shown.contains("hunter2"), "{shown}");
+
+    site.works("rm job.env");
+    site.fails("leaseward timer run a/b", "LW0390");
+    site.works("leaseward timer history a/b | tail -1 | grep 'read env_file'");
+}
+
+#[tokio::test]
 async fn command_has_a_clean_environment_and_leaves_no_process() {
     let site = site().await;
     let lock = site.path("lock").display().to_string();

@@ -24,7 +24,7 @@ pub(crate) struct ApplyArguments {
     /// Stop and remove the objects that the folder lacks, after a confirmation.
     #[arg(long)]
     pub(crate) prune: bool,
-    /// Restart paused servers, and accept servers that no machine could run or that leave no spare capacity.
+    /// Restart paused servers, and accept specs that no machine could run or that leave no spare capacity.
     #[arg(long)]
     pub(crate) force: bool,
     /// Restart the changed servers one at a time, and stop at the first that does not stay up.

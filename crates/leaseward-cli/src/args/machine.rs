@@ -159,5 +159,8 @@ pub(crate) enum PolicyCommand {
         /// Settings to change, each KEY=VALUE. `policy get` lists the keys.
         #[arg(required = true)]
         values: Vec<String>,
+        /// Accept `candidates` that are all unknown machines.
+        #[arg(long)]
+        force: bool,
     },
 }

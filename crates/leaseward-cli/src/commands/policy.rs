@@ -6,10 +6,12 @@ use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::api::route::Route;
 use crate::args::{MaintenanceCommand, PolicyCommand};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::Session;
+use crate::spec_machines;
 
 const LEASE_POLICY: &str = "/v1/policy/leases";
 const KEY_POLICY: &str = "/v1/policy/keys";
@@ -17,7 +19,7 @@ const KEY_POLICY: &str = "/v1/policy/keys";
 pub(crate) async fn run(session: &Session, command: PolicyCommand) -> Result<(), Diagnostic> {
     match command {
         PolicyCommand::Get => session.show(|| async { show(session, &get(session).await?) }).await,
-        PolicyCommand::Set { values } => change(session, &values).await,
+        PolicyCommand::Set { values, force } => change(session, &values, force).await,
     }
 }
 
@@ -32,7 +34,7 @@ async fn get(session: &Session) -> Result<Value, Diagnostic> {
     Ok(policy)
 }
 
-async fn change(session: &Session, pairs: &[String]) -> Result<(), Diagnostic> {
+async fn change(session: &Session, pairs: &[String], force: bool) -> Result<(), Diagnostic> {
     // All values are checked before the first request, so that a bad one leaves the other keys unchanged.
     let mut policy: Value = session.api.get("/v1/policy").await?;
     let (mut max_ttl, mut keys, mut has_other_keys) = (None, None, false);
@@ -58,7 +60,9 @@ async fn change(session: &Session, pairs: &[String]) -> Result<(), Diagnostic> {
             0 => ("If-None-Match", "*".to_owned()),
             version => ("If-Match", format!("\"v{version}\"")),
         };
-        let policy: Policy = session.api.send(Method::PUT, "/v1/policy", Some(&policy), &[condition]).await?;
+        let route = Route::from("/v1/policy").forced(force);
+        let policy: Policy = session.api.send(Method::PUT, route, Some(&policy), &[condition]).await?;
+        spec_machines::warn_about_unknown(session, &[("policy", &policy.candidates)]).await;
         note!("✓ policy version {}", policy.version);
     }
     if let Some(max_ttl) = max_ttl {

@@ -30,6 +30,7 @@ use crate::server::specs::Specs;
 use crate::server::steady::{Workload, wait_until_steady};
 use crate::service::commands::{cycle_time, wait_until_active};
 use crate::session::Session;
+use crate::spec_machines;
 
 /// Added to the default timeout for each change, because a plan runs the planner many times.
 const TIME_PER_CHANGE: Duration = Duration::from_millis(200);
@@ -55,6 +56,10 @@ pub(crate) async fn run(session: &Session, arguments: &ApplyArguments) -> Result
         note!("✓ nothing to change");
         return show(session, &changes, &ApplyPlan::default());
     }
+
+    let files = changes.iter().filter_map(|change| change.file.as_ref());
+    let candidates: Vec<_> = files.map(|file| (file.origin.as_str(), spec_machines::named_by(&file.spec))).collect();
+    spec_machines::warn_about_unknown(session, &candidates).await;
 
     let apply_session = extended_session(session, changes.len());
     let job = Job { session, apply_session, revision, force: *force, stable_for: steady.stable_for };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
+use crate::args::logs::LogFlags;
 use crate::args::steady::StableFor;
 
 #[derive(Debug, Subcommand)]
@@ -163,19 +164,8 @@ pub(crate) enum ServerCommand {
     Logs {
         /// Name of the server.
         name: String,
-        /// Number of lines to show from the end of the log.
-        #[arg(long, default_value = "200")]
-        lines: u32,
-        /// Machine whose log to read. Default: the one where the server runs, or last ran.
-        #[arg(long, conflicts_with = "here")]
-        machine: Option<String>,
-        /// Read the local log file without contacting the cluster.
-        #[arg(long)]
-        here: bool,
-        /// With --here: settings file of the local agent.
-        #[arg(long, env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
-        #[arg(value_parser = crate::value::path_flag())]
-        config: PathBuf,
+        #[command(flatten)]
+        flags: LogFlags,
     },
     /// Show what applying a spec file would change.
     ///

@@ -12,8 +12,8 @@ use std::time::Duration;
 use leaseward::ServerName;
 use leaseward_http::desired::{Spec, assume_hidden_values, mask_secrets};
 use leaseward_http::model::{
-    ApplyPlan, ApplySpecs, BeginPause, History, Server, ServerFile, ServerList, ServerOutput, ServerPhase, SetPolicy,
-    SpecChange, StringU64, Wanted, toml_file,
+    ApplyPlan, ApplySpecs, BeginPause, History, Server, ServerFile, ServerList, ServerPhase, SetPolicy, SpecChange,
+    StringU64, Wanted, toml_file,
 };
 use leaseward_state::Code;
 use leaseward_state::config::spec::{Layout, SetSpec};
@@ -28,15 +28,14 @@ use super::steady::{Workload, failed, print_log_tail, wait_until_steady};
 use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::ServerCommand;
+use crate::args::logs::LogFlags;
 use crate::args::steady::StableFor;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{
-    Output, column, content_line, field, line, note, {self},
+    Output, column, field, line, note, {self},
 };
 use crate::session::Session;
-use crate::settings::Settings;
-use crate::settings::agent::agent_config;
-use crate::{spec_file, spec_secrets};
+use crate::{spec_file, spec_machines, spec_secrets};
 
 pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(), Diagnostic> {
     let api = &session.api;
@@ -72,8 +71,7 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
             applied.iter().filter(|_| !session.global.no_wait).for_each(|name| note!("✓ {name} is running"));
             Ok(())
         }
-        ServerCommand::Logs { name, lines, here: true, config, .. } => local_logs(&name, lines, &config),
-        ServerCommand::Logs { name, lines, machine, .. } => logs(session, &name, lines, machine.as_deref()).await,
+        ServerCommand::Logs { name, flags } => logs(session, &name, &flags).await,
         ServerCommand::Diff { file } => diff(session, &file).await,
         ServerCommand::History { name } => history(session, &name).await,
         ServerCommand::Start { name, steady } => {
@@ -153,37 +151,18 @@ async fn wait_until_stable(
     }
 }
 
-/// Prints a server's logs, fetched from the machine that has them.
-async fn logs(session: &Session, name: &str, lines: u32, machine: Option<&str>) -> Result<(), Diagnostic> {
-    let route = action_route(name, "logs")?.with("lines", lines);
-    let route = machine.into_iter().fold(route, |route, machine| route.with("machine", machine));
-    let output: ServerOutput = session.api.get(route).await?;
-    output.lines.iter().for_each(|text| content_line(text));
-    Ok(())
-}
-
-/// Prints a server's logs from this machine's disk.
-fn local_logs(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
-    let agent = agent_config(&Settings::read(config)?)?;
+async fn logs(session: &Session, name: &str, flags: &LogFlags) -> Result<(), Diagnostic> {
+    let route = Route::server(name)?;
     let server = ServerName::new(name).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
-    let read = |server: &ServerName| {
-        leaseward_machine::logs(&agent.log_dir, server, usize::try_from(lines).unwrap_or(usize::MAX))
-    };
-    let found = match (read(&server), instance_name(&server, &agent.machine)) {
-        (Err(leaseward_machine::Error::NotHere { .. }), Ok(instance)) => read(&instance),
-        (found, _) => found,
-    };
-    match found {
-        Ok(printed) => {
-            printed.iter().for_each(|text| content_line(text));
-            Ok(())
+    crate::logs::print(session, ("server", name, route), flags, |dir, machine, lines| {
+        match (leaseward_machine::logs(dir, &server, lines), instance_name(&server, machine)) {
+            (Err(leaseward_machine::Error::NotHere { .. }), Ok(instance)) => {
+                leaseward_machine::logs(dir, &instance, lines)
+            }
+            (found, _) => found,
         }
-        Err(leaseward_machine::Error::NotHere { .. }) => {
-            Err(Diagnostic::new(Code::NotFound, format!("{name} has no logs on {}", agent.machine))
-                .hint(format!("leaseward server logs {name}      fetch the logs through the cluster")))
-        }
-        Err(error) => Err(Diagnostic::new(error.code(), error.to_string())),
-    }
+    })
+    .await
 }
 
 /// Shows each key that a file would change. Exits with 1 if there is one.
@@ -283,6 +262,7 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String
     if let Ok(stored) = spec.to_spec() {
         warn_about_spec(session, &name, &stored, spec.unit.is_some()).await;
     }
+    spec_machines::warn_about_unknown(session, &[(&spec_file::origin(file), &spec.candidates)]).await;
     if spec.unit.is_some() {
         warn_about_unit(session, &name, &spec, existing.as_ref(), force).await;
     }

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
+use crate::args::logs::LogFlags;
+
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum TimerCommand {
@@ -26,8 +28,11 @@ pub(crate) enum TimerCommand {
         /// The name defaults to the file name without its extension.
         #[arg(short, long = "file", required = true, value_parser = crate::value::path_flag())]
         files: Vec<PathBuf>,
+        /// Apply even if no machine can run the timer.
+        #[arg(long)]
+        force: bool,
     },
-    /// Start a run now, wait for it and print its output.
+    /// Start a run now, wait for it and print the end of its output.
     ///
     /// The run starts after the current one, also while the timer is paused. Exits with 1 if it does not succeed.
     #[command(after_help = "Examples:\n  leaseward timer run report\n  leaseward timer run report --no-wait")]
@@ -64,11 +69,19 @@ pub(crate) enum TimerCommand {
     },
     /// Show the latest attempts with their exit codes and the last line of their output.
     ///
-    /// With -o wide, also prints all output that is kept.
+    /// With -o wide, also prints the last 4 KiB of each output. `timer logs` has the rest.
     #[command(after_help = "Examples:\n  leaseward timer history report\n  leaseward timer history report -o wide")]
     History {
         /// Name of the timer.
         name: String,
+    },
+    /// Show the output of a timer's jobs on one machine.
+    #[command(after_help = "Examples:\n  leaseward timer logs report\n  leaseward timer logs report --lines 20")]
+    Logs {
+        /// Name of the timer.
+        name: String,
+        #[command(flatten)]
+        flags: LogFlags,
     },
     /// Delete a timer and its history, and stop an attempt in progress.
     #[command(after_help = "Examples:\n  leaseward timer rm report\n  leaseward timer rm report --dry-run")]

@@ -8,8 +8,9 @@ use leaseward_core::internal::check_zone;
 use leaseward_http::model::toml_file::misplaced_keys;
 use leaseward_http::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerFile, TimerHistory, TimerList};
 use leaseward_http::{crontab_warnings, timer_warnings};
+use leaseward_machine::timer_logs;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::{Code, Refusal, UnixMillis};
+use leaseward_state::{Code, Refusal, TimerName, UnixMillis};
 use reqwest::Method;
 use serde_json::Value;
 
@@ -20,7 +21,7 @@ use crate::args::TimerCommand;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, line, note, progress};
 use crate::session::{RefreshMode, Session};
-use crate::spec_file;
+use crate::{logs, spec_file, spec_machines};
 
 /// How long `apply` waits for an agent to start its first worker before it warns.
 const WORKER_START_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,7 +37,13 @@ pub(crate) async fn run(session: &Session, command: TimerCommand) -> Result<(), 
         }
         TimerCommand::Get { name } => watch(session, async || show(session, &get(session, &name).await?)).await?,
         TimerCommand::History { name } => watch(session, async || history(session, &name).await).await?,
-        TimerCommand::Apply { files } => apply(session, &files).await?,
+        TimerCommand::Logs { name, flags } => {
+            let route = Route::timer(&name)?;
+            let timer = TimerName::new(&name).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
+            logs::print(session, ("timer", &name, route), &flags, |dir, _, lines| timer_logs(dir, &timer, lines))
+                .await?;
+        }
+        TimerCommand::Apply { files, force } => apply(session, &files, force).await?,
         TimerCommand::Run { name } => run_now(session, &name).await?,
         TimerCommand::Stop { name, run } => stop(session, &name, run.as_deref()).await?,
         TimerCommand::Pause { name } => {
@@ -99,11 +106,28 @@ async fn read(session: &Session, path: &Path) -> Result<(String, TimerFile, Cale
     Ok((name, file, calendar))
 }
 
-async fn apply(session: &Session, paths: &[PathBuf]) -> Result<(), Diagnostic> {
+/// Asks the cluster whether a machine could run a timer that is restricted to some. Other errors are left to the real
+/// request, so that a dry run works without a cluster.
+async fn check_machines(session: &Session, origin: &str, name: &str, file: &TimerFile) -> Result<(), Diagnostic> {
+    if file.command.is_empty() || file.candidates.is_empty() && file.labels.is_empty() {
+        return Ok(());
+    }
+    spec_machines::warn_about_unknown(session, &[(origin, &file.candidates)]).await;
+    match session.api.call_dry_run(Method::PUT, Route::timer(name)?, Some(file), &[]).await {
+        Err(error) if error.code == Code::NoEligibleMachine => Err(error),
+        _ => Ok(()),
+    }
+}
+
+async fn apply(session: &Session, paths: &[PathBuf], force: bool) -> Result<(), Diagnostic> {
     // Read every file first, so that an unreadable one leaves all timers unchanged.
     let mut timers = Vec::new();
     for path in paths {
-        timers.push(read(session, path).await?);
+        let (name, file, calendar) = read(session, path).await?;
+        if !force {
+            check_machines(session, &spec_file::origin(path), &name, &file).await?;
+        }
+        timers.push((name, file, calendar));
     }
     for (name, file, calendar) in timers {
         if session.api.is_dry_run() {
@@ -118,14 +142,14 @@ async fn apply(session: &Session, paths: &[PathBuf]) -> Result<(), Diagnostic> {
             continue;
         }
 
-        let mut timer: Timer = session.api.call(Method::PUT, Route::timer(&name)?, Some(&file)).await?;
+        let mut timer: Timer = session.api.call(Method::PUT, Route::timer(&name)?.forced(force), Some(&file)).await?;
         note!("✓ {name} version {}", timer.version);
         if timer.workers == 0 && !file.command.is_empty() && !session.global.no_wait {
             let has_worker = async || {
                 timer = get(session, &name).await?;
                 Ok(timer.workers > 0)
             };
-            // A timer may be defined before its machines join, and its status says so.
+            // A timer may be defined before its machines are ready, and its status says so.
             let waited = session.until_with_timeout(WORKER_START_TIMEOUT, "a worker", has_worker).await;
             waited.or_else(|error| if error.code == Code::TimedOut { Ok(()) } else { Err(error) })?;
         }

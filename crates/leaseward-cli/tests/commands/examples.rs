@@ -29,6 +29,7 @@ const SETUP: &[(&str, &str)] = &[
     ("leaseward kv get", "leaseward kv put /app/mode blue"),
     ("leaseward kv rm", "leaseward kv put /app/mode blue"),
     ("leaseward notify", "leaseward notify apply -f alerts.toml"),
+    ("leaseward timer logs", "leaseward timer apply -f report.toml; leaseward timer run report"),
     ("leaseward timer", "leaseward timer apply -f report.toml"),
     ("leaseward service", "leaseward service apply -f queue.toml"),
     ("leaseward machine resume", "leaseward machine cordon m2 -m x"),

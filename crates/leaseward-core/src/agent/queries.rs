@@ -1,4 +1,4 @@
-//! Answers agent queries for this machine's server logs, config files and units, and passes on actions.
+//! Answers agent queries for this machine's logs, config files and units, and passes on actions.
 //!
 //! Invariants:
 //! - Large results have their own connection, and never delay renewals, orders or content.
@@ -6,10 +6,10 @@
 //! - A node that does not support queries costs only a retry.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_machine::{inspect_setup, inspect_unit};
+use leaseward_machine::{inspect_setup, inspect_unit, logs, timer_logs};
 use leaseward_os::{TaskSet, spawn_blocking};
 use leaseward_raft::limits::{AGENT_QUERY_POLL, SERVER_LOG_BYTES_MAX};
 use leaseward_raft::net::connection::Connection;
@@ -20,7 +20,7 @@ use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::format::StoredIgnore;
 use leaseward_state::unit::check_unit_name;
-use leaseward_state::{Code, MachineName, ServerName, SetName};
+use leaseward_state::{Code, MachineName, SetName};
 use leaseward_sync::format::frame;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::MemberConfig;
@@ -125,7 +125,8 @@ impl QueryHandler {
             }
             // A node of release 0.1.1 asks before a move, and refuses the move only for a line.
             AgentQueryKind::BusyMounts(_) => AgentQueryResult::Lines(Vec::new()),
-            AgentQueryKind::Printed { server, lines } => server_logs(&self.log_dir, &server, lines),
+            AgentQueryKind::Printed { server, lines } => logged(logs(&self.log_dir, &server, lines as usize)),
+            AgentQueryKind::TimerLogs { timer, lines } => logged(timer_logs(&self.log_dir, &timer, lines as usize)),
             AgentQueryKind::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
             AgentQueryKind::Directory(set) => {
                 let target = self.sets.dirs(&set).target;
@@ -220,9 +221,8 @@ fn inspect(kind: &AgentQueryKind) -> AgentQueryResult {
     }
 }
 
-fn server_logs(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult {
-    let lines = usize::try_from(lines).unwrap_or(usize::MAX);
-    match leaseward_machine::logs(log_dir, server, lines) {
+fn logged(read: leaseward_machine::Result<Vec<String>>) -> AgentQueryResult {
+    match read {
         Ok(lines) => AgentQueryResult::Lines(tail(lines, SERVER_LOG_BYTES_MAX)),
         Err(leaseward_machine::Error::NotHere { .. }) => AgentQueryResult::NotHere,
         Err(error) => failed(error.code(), error.to_string()),

@@ -272,7 +272,7 @@ impl Agent {
         exiting: &CancellationToken,
         stop: &CancellationToken,
     ) {
-        let mut set_reports = BTreeMap::new();
+        let (mut set_reports, shared_sets) = (BTreeMap::new(), watch::Sender::default());
         let (publish, network) = watch::channel(None);
         let mut monitor = TaskSet::new();
         let (addresses, warnings) = (self.supervisor.addresses().clone(), self.supervisor.leftovers());
@@ -305,7 +305,8 @@ impl Agent {
             monitor.spawn(self.own_node.clone().log_outages(self.config.ttl, keepalive.session_status()));
             let (config, client, supervisor) = (&self.config, &self.client, &self.supervisor);
             let (fence, is_first) = (self.profile.fence, std::mem::take(&mut is_first));
-            let context = AgentContext { config, client, supervisor, keepalive, fence, is_first, exiting };
+            let sets = shared_sets.subscribe();
+            let context = AgentContext { config, client, supervisor, keepalive, fence, sets, is_first, exiting };
             let stop_tasks = exiting.child_token();
             let _tasks = capabilities::start_agents(&context, &self.tasks, &stop_tasks);
             let profile_sent = CancellationToken::new();
@@ -320,6 +321,7 @@ impl Agent {
                 wanted,
                 synced,
                 set_reports: &mut set_reports,
+                shared_sets: &shared_sets,
                 keepalive,
                 profile_sent: profile_sent.clone(),
             };

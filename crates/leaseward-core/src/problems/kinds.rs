@@ -59,6 +59,7 @@ kinds! {
     DISK_CONFLICT = "disk_conflict", Critical, degrades: true, after: 2;
     SERVICE_DOWN = "service_down", Critical, degrades: true, after: 15;
     SERVICE_HALTED = "service_halted", Critical, degrades: true, after: 2;
+    SPEC_UNUSABLE = "spec_unusable", Warning, degrades: true, after: 2;
     SERVER_FLAPPING = "server_flapping", Warning, degrades: false, after: 15;
     SERVER_MISPLACED = "server_misplaced", Warning, degrades: true, after: 300;
     SERVER_STUCK = "server_stuck", Warning, degrades: true, after: 60;
@@ -110,6 +111,7 @@ kinds! {
     CONFIG_EXPOSED = "config_exposed", Warning, degrades: false, after: 15;
     CONFIG_LOST = "config_lost", Warning, degrades: true, after: 15;
     TIMER_FAILED = "timer_failed", Warning, degrades: true, after: 2;
+    TIMER_NO_MACHINE = "timer_no_machine", Warning, degrades: true, after: 60;
     TIMER_OVERDUE = "timer_overdue", Warning, degrades: true, after: 60;
     KEYS_IMPORTING = "keys_importing", Warning, degrades: true, after: 300;
     KEYS_NEAR_QUOTA = "keys_near_quota", Warning, degrades: true, after: 15;

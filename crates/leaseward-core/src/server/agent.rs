@@ -13,7 +13,6 @@ pub(crate) mod network;
 mod order_polls;
 mod reconciler;
 pub(crate) mod server_loop;
-mod sets;
 mod standby;
 pub(crate) mod supervise;
 mod units;
@@ -44,6 +43,7 @@ use crate::config::agent::wanted_sets;
 use crate::machine::AgentConfig;
 use crate::machine::handle::Requests;
 use crate::machine::reporter::Reporter;
+use crate::machine::sets::SharedSets;
 
 /// The pause before a failed step is retried.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -71,6 +71,7 @@ pub(crate) struct SessionLoop<'a> {
     pub(crate) synced: &'a mut mpsc::Receiver<Report>,
     /// The latest report of each config set. It outlives the session.
     pub(crate) set_reports: &'a mut BTreeMap<SetName, Report>,
+    pub(crate) shared_sets: &'a watch::Sender<SharedSets>,
     pub(crate) keepalive: &'a Keeper,
     /// Cancelled once the cluster has this agent's profile.
     pub(crate) profile_sent: CancellationToken,
@@ -89,6 +90,7 @@ impl SessionLoop<'_> {
             wanted,
             synced,
             set_reports,
+            shared_sets,
             keepalive,
             profile_sent,
         } = self;
@@ -127,12 +129,17 @@ impl SessionLoop<'_> {
                             }
                             () = &mut hand_over => return Ended::HandOver(servers.into_specs().await),
                             wakeup = servers.wait() => servers.act(wakeup).await,
-                            Ok(()) = views.changed() => want_sets(config, wanted, &views.borrow_and_update()),
+                            Ok(()) = views.changed() => {
+                                let view = views.borrow_and_update();
+                                shared_sets.send_modify(|sets| sets.orders.clone_from(&view.sets));
+                                want_sets(config, wanted, &view);
+                            }
                             Some(report) = synced.recv() => {
                                 // The text of a drifted path can quote a failed reload too.
             let state = Failure::from(format!("{:?}", report.state)).public();
                                 info!(set = %report.set, applied = report.applied, %state, "config set status");
                                 servers.record_set(&report);
+                                shared_sets.send_modify(|sets| sets.local.record(&report));
                                 set_reports.insert(report.set.clone(), report.clone());
                                 reports.send(set_report(config, report)).await.ok();
                             }

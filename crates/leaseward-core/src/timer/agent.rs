@@ -18,6 +18,7 @@ use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::server::FenceLevel;
 use leaseward_state::timer::{AttemptReport, TimerCommand};
 use leaseward_state::{Command, MachineName, SessionId};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -25,6 +26,7 @@ use self::sessions::Sessions;
 use crate::client::Client;
 use crate::client::keepalive::KeeperOptions;
 use crate::machine::resume::resume;
+use crate::machine::sets::SharedSets;
 use crate::machine::{AgentConfig, AgentContext};
 use crate::timer::attempt::{Assignment, AttemptEnd};
 use crate::timer::worker::{
@@ -42,7 +44,7 @@ pub(crate) fn run(session: &AgentContext<'_>, stop: CancellationToken) -> impl F
     let (client, is_first, mut ttls) = (session.client.clone(), session.is_first, session.keepalive.ttls());
     let sessions = Sessions::new(&session.config.run_dir, session.keepalive.session(), session.keepalive.ttl());
     let (config, fence, exiting) = (session.config.clone().into(), session.fence, session.exiting.clone());
-    let mut commands = Commands { config, fence, sessions, exiting };
+    let mut commands = Commands { config, fence, sessions, sets: session.sets.clone(), exiting };
     async move {
         let mut resumed = TaskSet::new();
         let inherited = if is_first { stop.run_until_cancelled(commands.sessions.inherit()).await } else { None };
@@ -81,6 +83,7 @@ struct Commands {
     config: Arc<AgentConfig>,
     fence: FenceLevel,
     sessions: Sessions,
+    sets: watch::Receiver<SharedSets>,
     exiting: CancellationToken,
 }
 

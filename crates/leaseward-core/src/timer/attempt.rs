@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
-use leaseward_state::timer::{AttemptResult, Outcome, Run};
+use leaseward_state::timer::{AttemptResult, Outcome, Run, TimerExtension};
 use leaseward_state::{SessionId, TimerName};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -24,6 +24,8 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Assignment {
     pub(crate) timer: TimerName,
     pub(crate) run: Run,
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only commands have files"))]
+    pub(crate) extension: TimerExtension,
     #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only agents keep records"))]
     pub(crate) session: SessionId,
     /// Whether the session is an earlier agent's, which may have started the attempt. This worker never starts it.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use leaseward_os::{Backoff, TaskSet};
 use leaseward_raft_proto::net::wire::RpcRequest;
 use leaseward_raft_proto::runtime::BoxedFuture;
-use leaseward_state::timer::{AttemptReport, AttemptResult, Run, TimerCommand, TimerPoll};
+use leaseward_state::timer::{AttemptReport, AttemptResult, Run, TimerCommand, TimerExtension, TimerPoll};
 use leaseward_state::{Command, Reply, Revision, SessionId, TimerName};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -42,6 +42,9 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Results in one log entry.
 const REPORTS_MAX: usize = 50;
+
+/// The revision for the next poll, and the attempts to start.
+type NewRuns = (Revision, Vec<(TimerName, Run, TimerExtension)>);
 
 /// What differs between the worker of an agent and that of a program.
 pub(crate) trait Executor: Sync {
@@ -157,12 +160,13 @@ impl Worker<'_> {
     /// Returns whether it has left an attempt to the next agent.
     async fn work(&self, executor: &impl Executor, results: mpsc::UnboundedSender<AttemptReport>) -> bool {
         let (mut seen_revision, mut attempts, detach) = (Revision(0), TaskSet::new(), CancellationToken::new());
-        let mut start = |(revision, orders): (Revision, Vec<(TimerName, Run)>)| {
+        let mut start = |(revision, orders): NewRuns| {
             while attempts.try_join_next().is_some() {}
-            for (timer, run) in orders {
+            for (timer, run, extension) in orders {
                 let assignment = Assignment {
                     timer,
                     run,
+                    extension,
                     session: self.keepalive.session(),
                     is_inherited: self.is_resumed,
                     status: self.keepalive.session_status(),
@@ -223,7 +227,7 @@ impl Worker<'_> {
         self.client.within(LEAVE_TIMEOUT, withdrawal).await;
     }
 
-    async fn orders(&self, seen_revision: Revision) -> (Revision, Vec<(TimerName, Run)>) {
+    async fn orders(&self, seen_revision: Revision) -> NewRuns {
         let request = RpcRequest::Poll(TimerPoll(self.keepalive.session(), seen_revision).into());
         let mut backoff = Backoff::new(RETRY_AFTER.0, RETRY_AFTER.1);
         loop {
@@ -238,7 +242,12 @@ impl Worker<'_> {
             tokio::select! {
                 biased;
                 response = poll => match response {
-                    Ok(orders) => return orders.read(),
+                    Ok(orders) => {
+                        let mut extensions = orders.timer_extensions();
+                        let (revision, runs) = orders.read();
+                        let extended = |(at, (timer, run))| (timer, run, extensions.remove(&at).unwrap_or_default());
+                        return (revision, runs.into_iter().enumerate().map(extended).collect());
+                    }
                     Err(error) => debug!(%error, "failed to poll for timer runs; retrying"),
                 },
                 () = overdue => debug!("node has not delivered new timer runs; trying another"),

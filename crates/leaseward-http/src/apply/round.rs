@@ -10,13 +10,13 @@
 use leaseward_state::command::Condition;
 use leaseward_state::limits::ATOMIC_COMMANDS_MAX;
 use leaseward_state::server::{Placement, Server, ServerCommand, ServerKind, ServerSpec, Wanted, is_pruned};
-use leaseward_state::{Code, Command, Entry, Event, Reply, ServerName, State, Term};
+use leaseward_state::{Code, Command, Entry, Event, Reply, ServerName, State, Term, TimerName};
 
 use super::change::{Change, Target, put_server};
 use crate::limits::APPLY_ROUND_BYTES;
 use crate::model::Problem;
-use crate::problem;
 use crate::server::routes::{check_restart, check_satisfiable, check_unpaused};
+use crate::{problem, routes, timer};
 
 /// The most commands that one step adds.
 const STEP_COMMANDS_MAX: usize = 2;
@@ -166,6 +166,16 @@ impl<'a> Round<'a> {
                     return Err(problem::of(Code::WrongState, reason).into());
                 }
 
+                let needs_it = |timer: &&TimerName| {
+                    self.state.timer_extension(timer).is_some_and(|it| it.needs_sets.contains(name))
+                };
+                if stored.is_none()
+                    && let Some(timer) = self.state.timers().map(|(timer, _)| timer).find(needs_it)
+                {
+                    let reason = format!("timer/{timer} names it in `config`: add sets/{name}.toml, or change {timer}");
+                    return Err(problem::of(Code::WrongState, reason).into());
+                }
+
                 if let Some((_, Some(server))) = change.reinstalls(&self.state).filter(|_| !force) {
                     let instances = self.state.instances(&server).into_iter().map(|(instance, ..)| instance);
                     let cause = format!("the new policy of config/{name}");
@@ -175,6 +185,8 @@ impl<'a> Round<'a> {
                 // The checks of the set's content hold only while nothing is published.
                 self.conditions.push(Condition::Set(name.clone(), self.before.set(name).map_or(0, |set| set.head)));
             }
+            Target::Timer(_, Some(new)) if !force => timer::routes::check_satisfiable(&self.state, &new.0)?,
+            Target::Policy(new, ..) if !force => routes::policy::check_satisfiable(&self.state, new)?,
             _ => {}
         }
         self.push(commands).map(|()| true)

@@ -116,17 +116,23 @@ impl Scratch {
 
     /// Returns the warnings about a valid spec. `is_complete` says whether all other objects are defined.
     pub(super) fn warnings(&self, name: &str, spec: &Spec, is_complete: bool) -> Vec<String> {
+        let missing_sets = |sets: &[String]| -> Vec<String> {
+            let is_missing = |set: &&String| !self.state.sets().any(|(known, _)| known.as_str() == set.as_str());
+            let warning = |set| {
+                format!(
+                    "`config` names {set}, but sets/{set}.toml is missing; {name} waits until that set is published"
+                )
+            };
+            sets.iter().filter(|set| is_complete && is_missing(set)).map(warning).collect()
+        };
         match spec {
             Spec::Server(file) => {
                 let Ok(spec) = file.to_spec() else { return Vec::new() };
-                let is_missing = |set: &&String| !self.state.sets().any(|(known, _)| known.as_str() == set.as_str());
-                let sets = file.config.iter().filter(|set| is_complete && is_missing(set)).map(|set| {
-                    format!(
-                        "`config` names {set}, but sets/{set}.toml is missing; {name} waits until that set is published"
-                    )
-                });
                 let checks = [fence_warning, variable_warning, check_timeout_warning];
-                sets.chain(checks.into_iter().filter_map(|check| check(name, &spec))).collect()
+                missing_sets(&file.config)
+                    .into_iter()
+                    .chain(checks.into_iter().filter_map(|check| check(name, &spec)))
+                    .collect()
             }
             Spec::Set(file) if is_complete => {
                 let servers = self.state.per_machine_servers().chain(self.state.servers());
@@ -135,7 +141,7 @@ impl Scratch {
             }
             Spec::Timer(file) => {
                 let of_schedule = file.to_stored().map(|(spec, _)| timer_warnings(&spec.schedule, file.random_delay));
-                [of_schedule.unwrap_or_default(), crontab_warnings(file)].concat()
+                [of_schedule.unwrap_or_default(), crontab_warnings(file), missing_sets(&file.config)].concat()
             }
             _ => Vec::new(),
         }

@@ -45,12 +45,18 @@ pub(super) fn page(code: &str) -> Page {
         }
         Some(Code::OutdatedView) => (409, "outdated state", true, "read the current state, then retry"),
         Some(Code::Compacted) => (410, "events are compacted", false, "list again, and watch from the list's revision"),
-        Some(Code::NoEligibleMachine) => {
-            (422, "no eligible machine", false, "adjust the spec or the machines, or set force=true")
-        }
-        Some(Code::NoSpareCapacity) => {
-            (422, "no spare failover capacity", false, "lower `weight`, add a machine, or set force=true")
-        }
+        Some(Code::NoEligibleMachine) => (
+            422,
+            "no eligible machine",
+            false,
+            "adjust the spec or the machines, or pass --force (`force=true` in the API)",
+        ),
+        Some(Code::NoSpareCapacity) => (
+            422,
+            "no spare failover capacity",
+            false,
+            "lower `weight`, add a machine, or pass --force (`force=true` in the API)",
+        ),
         Some(Code::AgentUnreachable) => (504, "machine unreachable", true, "check the machine: leaseward machine get"),
         Some(Code::ServerActionFailed) => {
             (409, "server action failed", false, "check the server: leaseward server get")

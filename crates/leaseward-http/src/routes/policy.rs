@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use leaseward_failover::validate::policy_misfit;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::lease::LeaseCommand;
@@ -15,11 +16,12 @@ use leaseward_state::{Command, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::{CandidatesParams, no_eligible_machine};
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write};
 use crate::limits::LEADER_CLOCK_TIMEOUT;
 use crate::model::policy::KeyPolicy;
-use crate::model::{BeginPause, Duration, LeasePolicy, Policy};
+use crate::model::{BeginPause, Duration, LeasePolicy, Policy, Problem};
 use crate::problem;
 use crate::response::{AtRevision, Fault, tagged};
 
@@ -47,10 +49,10 @@ fn policy_response(state: &leaseward_state::State) -> AtRevision<Response> {
 }
 
 /// Replaces the policy of the cluster.
-#[utoipa::path(put, path = "/v1/policy", request_body = Policy, responses((status = 200, body = Policy)))]
+#[utoipa::path(put, path = "/v1/policy", params(CandidatesParams), request_body = Policy, responses((status = 200, body = Policy)))]
 async fn put(
     State(api): State<Api>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(params): Params<CandidatesParams>,
     write: Write,
     Body(body): Body<Policy>,
 ) -> Result<AtRevision<Response>, Fault> {
@@ -59,7 +61,15 @@ async fn put(
         given => given,
     };
     let policy = Policy { voters_min, ..body }.into_stored()?;
+    if !params.force {
+        check_satisfiable(&*api.read_linearizable().await?, &policy)?;
+    }
     replace(&api, &write, policy, write.version()).await
+}
+
+/// Refuses new `candidates` that are all unknown.
+pub(crate) fn check_satisfiable(state: &leaseward_state::State, new: &policy::Policy) -> Result<(), Box<Problem>> {
+    policy_misfit(state, &new.candidates).map_or(Ok(()), |reasons| Err(no_eligible_machine("policy", &reasons)))
 }
 
 async fn replace(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use leaseward_state::machine::Machine;
 use leaseward_state::timer::{Schedule, TimerSpec};
-use leaseward_state::{MachineName, State, TimerName};
+use leaseward_state::{MachineName, SetName, State, TimerName};
 
 use super::model::TimerAttempt;
 use super::view;
@@ -58,6 +58,9 @@ pub(crate) fn explain(name: &TimerName, state: &State) -> Option<Explanation> {
     workers(&mut explanation, state, name, &timer.spec);
 
     explanation.hint(format!("leaseward timer history {name} -o wide"), "show its attempts and their output");
+    if timer_view.last.is_some() && !timer.spec.command.is_empty() {
+        explanation.hint(format!("leaseward timer logs {name}"), "show the whole output of its jobs");
+    }
     if timer.run.is_none() && !timer.paused && timer_view.waiting_for.is_none() {
         explanation.hint(format!("leaseward timer run {name}"), "start a run now");
     }
@@ -100,7 +103,9 @@ fn workers(explanation: &mut Explanation, state: &State, name: &TimerName, spec:
     for candidate in candidates {
         let text = match state.machine(candidate) {
             _ if eligible.contains(candidate) => "eligible".to_owned(),
-            Some(machine) => format!("not eligible: {}", obstacle(machine, spec)),
+            Some(machine) => {
+                format!("not eligible: {}", obstacle(machine, spec, state.missing_timer_set(name, candidate)))
+            }
             None => "not eligible: unknown machine".to_owned(),
         };
         explanation.fact(format!("machine/{candidate}"), text);
@@ -111,7 +116,7 @@ fn workers(explanation: &mut Explanation, state: &State, name: &TimerName, spec:
 }
 
 /// Returns why a candidate is not among [`State::workers_for`].
-fn obstacle(machine: &Machine, spec: &TimerSpec) -> String {
+fn obstacle(machine: &Machine, spec: &TimerSpec, missing_set: Option<&SetName>) -> String {
     let profile = &machine.profile;
     match (label::missing(&profile.labels, &spec.labels), &machine.cordoned) {
         (Some(label), _) => format!("it lacks the label {label}"),
@@ -122,6 +127,7 @@ fn obstacle(machine: &Machine, spec: &TimerSpec) -> String {
             format!("its fence level {} is below {}", profile.fence, spec.requires_fence)
         }
         _ if profile.capacity == Some(0) => "its capacity is 0".to_owned(),
+        _ if let Some(set) = missing_set => format!("config/{set} is missing"),
         _ => "its agent has not offered to run timers".to_owned(),
     }
 }

@@ -87,6 +87,17 @@ pub struct TimerHistory {
     pub items: Vec<TimerAttempt>,
 }
 
+/// The output of a timer's jobs on one machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TimerOutput {
+    /// The timer.
+    pub timer: String,
+    /// The machine.
+    pub machine: String,
+    /// The last lines, oldest first. A line that begins with `leaseward:` names each attempt.
+    pub lines: Vec<String>,
+}
+
 /// A manual run that was requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RequestedRun {

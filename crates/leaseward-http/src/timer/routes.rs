@@ -6,6 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_core::internal::check_zone;
 use leaseward_core::timer::run_id;
+use leaseward_failover::validate::timer_misfit;
 use leaseward_state::timer::{Occurrence, StopRun, TimerCommand, TimerExtension, TimerSpec};
 use leaseward_state::{Code, Command, Revision, TimerName};
 use serde::Deserialize;
@@ -21,11 +22,11 @@ use crate::api::Api;
 use crate::desired::Kind;
 use crate::desired::secrets::restored;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
-use crate::model::Time;
+use crate::model::{Problem, Time};
 use crate::page::Page;
 use crate::problem;
 use crate::response::{AtRevision, Fault, tagged};
-use crate::routes::ListParams;
+use crate::routes::{CandidatesParams, ListParams, no_eligible_machine};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -36,6 +37,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(pause))
         .routes(routes!(resume))
         .routes(routes!(history))
+        .merge(super::logs::routes())
 }
 
 /// Lists timers.
@@ -101,13 +103,13 @@ async fn history(
 ///
 /// An attempt in progress keeps the old spec.
 #[utoipa::path(
-    put, path = "/v1/timers/{name}", params(("name" = String, Path)), request_body = TimerFile,
+    put, path = "/v1/timers/{name}", params(("name" = String, Path), CandidatesParams), request_body = TimerFile,
     responses((status = 200, body = Timer), (status = 201, body = Timer, description = "The timer was created"))
 )]
 async fn put(
     State(api): State<Api>,
     Path(timer): Path<String>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(params): Params<CandidatesParams>,
     write: Write,
     Body(file): Body<TimerFile>,
 ) -> Result<AtRevision<Response>, Fault> {
@@ -116,11 +118,20 @@ async fn put(
     }
     let state = api.read_linearizable().await?;
     let (spec, extension) = stored(&state, &name(&timer)?, &restored(&state, Kind::Timer, &timer, file)?)?;
+    // A retry must not be refused after it has taken effect.
+    if !params.force && api.stored_reply(&write, 0, &state).is_none() {
+        check_satisfiable(&state, &spec)?;
+    }
     let put = |timer| {
         let stored = state.timer_extension(&timer);
         Command::from(TimerCommand::Put(timer, spec.into(), write.version())).extended(extension, stored)
     };
     change(&api, &write, &timer, put).await
+}
+
+/// Refuses a timer that no machine could ever run. Its config sets may be published later.
+pub(crate) fn check_satisfiable(state: &leaseward_state::State, spec: &TimerSpec) -> Result<(), Box<Problem>> {
+    timer_misfit(state, spec, |_| None).map_or(Ok(()), |reasons| Err(no_eligible_machine("timer", &reasons)))
 }
 
 /// Validates a spec, and returns the form that this cluster stores.

@@ -6,7 +6,7 @@ use leaseward_core::internal::schedule_warnings;
 use leaseward_core::timer::Calendar;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::timer::{Misfire, Schedule, TimerExtension, TimerSpec};
-use leaseward_state::{MachineName, Refusal, UnixMillis};
+use leaseward_state::{MachineName, Refusal, SetName, UnixMillis};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -39,6 +39,12 @@ pub struct TimerFile {
     /// Variables added to a clean environment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
+    /// Absolute path of a file of `NAME=value` lines on the machine. With a leading `-`, it may be missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub env_file: Option<String>,
+    /// Config sets that must be on a machine before it runs the command.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub config: Vec<String>,
     /// The working directory. Default: the root directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cwd: Option<String>,
@@ -102,17 +108,27 @@ impl TimerFile {
     pub(crate) fn to_stored(&self) -> Result<(TimerSpec, TimerExtension), Refusal> {
         let mut extension = TimerExtension::default();
         extension.random_delay_ms = self.random_delay.map_or(0, Duration::millis);
-        extension.check().map_err(Refusal::Invalid)?;
-        Ok((self.clone().into_spec()?, extension))
+        extension.env_file.clone_from(&self.env_file);
+        let sets: Result<_, _> = self.config.iter().map(SetName::new).collect();
+        extension.needs_sets = sets.map_err(|bad| Refusal::Invalid(format!("`config`: {bad}")))?;
+
+        let spec = self.clone().into_spec()?;
+        spec.check_runnable().and_then(|()| extension.check(&spec)).map_err(Refusal::Invalid)?;
+        Ok((spec, extension))
     }
 
     /// Returns the written form of a stored spec and its extension.
     pub(crate) fn from_stored(spec: &TimerSpec, extension: Option<&TimerExtension>) -> Self {
-        let delay_ms = extension.map(|extension| extension.random_delay_ms).filter(|delay| *delay > 0);
-        Self { random_delay: delay_ms.map(Duration::from_millis), ..spec.clone().into() }
+        let added = extension.cloned().unwrap_or_default();
+        Self {
+            random_delay: (added.random_delay_ms > 0).then(|| Duration::from_millis(added.random_delay_ms)),
+            env_file: added.env_file,
+            config: added.needs_sets.iter().map(ToString::to_string).collect(),
+            ..spec.clone().into()
+        }
     }
 
-    /// Returns the spec, with every default filled in. A [`TimerSpec`] has no `random_delay`.
+    /// Returns the spec, with every default filled in. A [`TimerSpec`] has no `random_delay`, `env_file` or `config`.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] with the rule that the file breaks.
@@ -205,6 +221,8 @@ impl From<TimerSpec> for TimerFile {
             random_delay: None,
             command: spec.command,
             env: spec.environment,
+            env_file: None,
+            config: Vec::new(),
             cwd: spec.directory,
             user: spec.user,
             candidates: spec.candidates.iter().map(ToString::to_string).collect(),

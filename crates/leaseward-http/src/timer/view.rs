@@ -1,6 +1,6 @@
 //! Builds the API's timers and attempts from the state.
 
-use leaseward_core::internal::problems::{OVERDUE_MS, overdue_ms};
+use leaseward_core::internal::problems::{OVERDUE_MS, overdue_ms, timer_obstacles};
 use leaseward_core::timer::{Calendar, run_id};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::server::Exit;
@@ -23,10 +23,12 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
         _ if workers == 0 && timer.spec.command.is_empty() => {
             Some("a program with a handler for it, because it has no `command`".to_owned())
         }
-        _ if workers == 0 => Some(format!(
-            "an upgraded, uncordoned agent that matches `candidates` and `labels`, at fence level {} or above",
-            timer.spec.requires_fence
-        )),
+        _ if workers == 0 => Some(match timer_obstacles(state, name, timer) {
+            Some(reasons) => format!("a machine that can run it: {reasons}"),
+            None => {
+                format!("the connected, uncordoned agent of an eligible machine: see `leaseward explain timer/{name}`")
+            }
+        }),
         _ if timer.run.is_none() && overdue_ms(state, name, timer, now.0) > OVERDUE_MS => {
             Some("a free worker, or the leader's clock to agree with the other nodes".to_owned())
         }

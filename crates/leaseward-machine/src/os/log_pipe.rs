@@ -34,22 +34,32 @@ pub(crate) fn open() -> io::Result<(File, File)> {
 
 /// Runs a log writer process, which has the pipe as standard input. Without a path, the log is its standard output.
 pub(crate) fn serve(path: Option<&Path>) -> io::Result<()> {
-    let _ = rustix::thread::set_name(c"leaseward-log");
-    let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
-    let pipe = io::stdin().as_fd().try_clone_to_owned()?.into();
+    let pipe = become_writer()?;
     match path.map(Path::to_owned) {
-        Some(path) => copy(pipe, move || files::open_log(&path, LOG_BYTES_MAX)),
+        Some(path) => copy(pipe, move || files::open_log(&path, LOG_BYTES_MAX), |_| {}),
         None => copy_to(pipe, io::stdout().as_fd().try_clone_to_owned()?.into()),
     }
 }
 
+/// Names this process as a log writer, protects it from the OOM killer, and returns its pipe.
+pub(crate) fn become_writer() -> io::Result<File> {
+    let _ = rustix::thread::set_name(c"leaseward-log");
+    let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
+    Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
+}
+
 /// Copies a pipe to an open log. Blocks until every writing end is closed.
 pub(crate) fn copy_to(pipe: File, log: File) -> io::Result<()> {
-    copy(pipe, move || log.try_clone())
+    copy(pipe, move || log.try_clone(), |_| {})
 }
 
 /// Copies a pipe to the log that `open` returns. A second thread does the writing, so that this one can always read.
-fn copy(mut pipe: File, open: impl Fn() -> io::Result<File> + Sync) -> io::Result<()> {
+/// `observe` gets each chunk, and an empty one at the end, also if the log has stalled.
+pub(crate) fn copy(
+    mut pipe: File,
+    open: impl Fn() -> io::Result<File> + Sync,
+    mut observe: impl FnMut(&[u8]),
+) -> io::Result<()> {
     let (mut peeked, peek) = io::pipe()?;
     let (backlog, mut buffer) = (Backlog::default(), vec![0; LOG_CHUNK_BYTES]);
     std::thread::scope(|scope| {
@@ -64,6 +74,7 @@ fn copy(mut pipe: File, open: impl Fn() -> io::Result<File> + Sync) -> io::Resul
                 // A sandbox may forbid `tee`. A flush can then return one write early.
                 Err(_) => (rustix::io::retry_on_intr(|| rustix::io::read(&pipe, &mut buffer[..]))?, false),
             };
+            observe(&buffer[..length]);
             if length == 0 {
                 return Ok(());
             }

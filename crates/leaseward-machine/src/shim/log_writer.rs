@@ -9,10 +9,11 @@
 
 use std::fs::File;
 use std::io::{
-    Read, Write, {self},
+    Write, {self},
 };
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::sync::Once;
 
 use leaseward_os::Tail;
 use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
@@ -21,8 +22,9 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, dup2_stdin};
 
 use super::exec::silence_stdout;
+use super::protocol::JobOrder;
 use crate::files;
-use crate::limits::{LOG_BYTES_MAX, LOG_CHUNK_BYTES, LOG_FLUSH_POLL, LOG_WRITER_PAUSE, SHIM_LINGER};
+use crate::limits::{LOG_BYTES_MAX, LOG_FLUSH_POLL, LOG_WRITER_PAUSE, SHIM_LINGER};
 use crate::os::clock::BootInstant;
 use crate::os::{kernel, log_pipe};
 
@@ -40,9 +42,9 @@ impl LogWriter {
         Self::fork(files::log_start(log, LOG_BYTES_MAX), &|| log_pipe::serve(Some(log)))
     }
 
-    /// As [`Self::start`], for a job. Only the end of its output is kept, and written when the output is complete.
-    pub(super) fn start_tail(path: &Path) -> io::Result<(Self, File)> {
-        Self::fork(0, &|| write_tail(path))
+    /// As [`Self::start`], for a job. The end of its output is also written to `tail`, when the output is complete.
+    pub(super) fn for_job(job: &JobOrder, tail: &Path) -> io::Result<(Self, File)> {
+        Self::fork(0, &|| write_job(job, tail))
     }
 
     fn fork(log_start: u64, write: &dyn Fn() -> io::Result<()>) -> io::Result<(Self, File)> {
@@ -74,16 +76,23 @@ impl LogWriter {
     }
 }
 
-/// Reads standard input to its end, and writes the last bytes to a file.
-fn write_tail(path: &Path) -> io::Result<()> {
+/// Copies standard input to a job's log, and writes its last bytes to a file.
+fn write_job(job: &JobOrder, tail_path: &Path) -> io::Result<()> {
+    let heading = Once::new();
+    let open = || {
+        let mut log = files::open_log(&job.log, LOG_BYTES_MAX)?;
+        // The last attempt's output may not end with a line break.
+        let gap = if log.metadata()?.len() > 0 { "\n" } else { "" };
+        heading.call_once(|| drop(log.write_all(format!("{gap}leaseward: {}\n", job.heading).as_bytes())));
+        Ok(log)
+    };
+
     // More than the history keeps, so that the agent can tell that the output was cut.
-    let (mut tail, mut chunk) = (Tail::new(2 * TIMER_OUTPUT_BYTES_MAX), vec![0; LOG_CHUNK_BYTES]);
-    while let length @ 1.. = io::stdin().read(&mut chunk)? {
-        tail.push(&chunk[..length]);
-    }
-    // Another writer would have nothing to write.
-    let _ = files::write(path, &String::from_utf8_lossy(tail.bytes()));
-    Ok(())
+    let mut tail = Tail::new(2 * TIMER_OUTPUT_BYTES_MAX);
+    log_pipe::copy(log_pipe::become_writer()?, open, |chunk| match chunk {
+        [] => drop(files::write(tail_path, &String::from_utf8_lossy(tail.bytes()))),
+        _ => tail.push(chunk),
+    })
 }
 
 /// Runs writers, one after another, until one has read the pipe to its end.

@@ -113,6 +113,12 @@ pub(crate) struct JobOrder {
     pub(crate) started: BootInstant,
     /// As in [`Work::Server`].
     pub(crate) stop_lead_ms: u64,
+    /// The log of all attempts of its timer.
+    #[serde(default)]
+    pub(crate) log: PathBuf,
+    /// The line that precedes its output there.
+    #[serde(default)]
+    pub(crate) heading: String,
 }
 
 /// A request to a shim.

@@ -68,7 +68,9 @@ impl Shim {
         }
         let started = match (&order.work, &files) {
             (Work::Server { log, .. }, _) => Some(LogWriter::start(log)),
-            (_, files) => files.as_ref().map(|files| LogWriter::start_tail(&files.output())),
+            (_, files) => {
+                order.job.as_ref().zip(files.as_ref()).map(|(job, files)| LogWriter::for_job(job, &files.output()))
+            }
         };
         let mut log_writer = None;
         if let Some((writer, output)) = started.transpose().map_err(|e| format!("start the log writer: {e}"))? {
@@ -121,7 +123,7 @@ impl Shim {
             drop((ours.take(), listener.take(), signals.take()));
             (channel.stream, channel.stdin) = (None, None);
             if let (false, Some([_, errors])) = (is_server, &job.output) {
-                // A job has no log for init's warnings.
+                // A job's shim has no log of its own for init's warnings.
                 let _ = nix::unistd::dup2_stderr(errors);
             }
             let log_start = log_writer.as_ref().map_or(0, |writer| writer.log_start);

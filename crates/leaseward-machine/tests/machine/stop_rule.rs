@@ -59,7 +59,8 @@ async fn stop(shell: &str, script: &str, grace: Duration, unfenced: bool) -> (St
     };
     let (records, mut timer) = (Job::new(dir, &order.lease, order.token), TimerSpec::new(Schedule::Every(1_000)));
     (timer.directory, timer.stop_grace_ms) = (Some(dir.display().to_string()), 60_000);
-    let job = records.start(order, &timer, Duration::ZERO, unfenced).await.unwrap();
+    let files = leaseward_machine::JobFiles { env_file: None, log_dir: dir, heading: "attempt" };
+    let job = records.start(order, &timer, files, Duration::ZERO, unfenced).await.unwrap();
 
     let is_up = |name: &str| dir.join(name).with_extension("up").exists();
     until("the worker is up", || is_up("w") && (is_up("master") || !script.contains("master"))).await;

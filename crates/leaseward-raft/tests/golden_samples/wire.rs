@@ -174,6 +174,7 @@ pub(crate) fn agent_query_kinds() -> Vec<AgentQueryKind> {
         AgentQueryKind::BusyMounts(vec!["/srv".into()]),
         AgentQueryKind::level(),
         AgentQueryKind::PrivateMode(super::set()),
+        AgentQueryKind::TimerLogs { timer: "app".parse().expect("a name"), lines: 10 },
     ]
 }
 

@@ -66,6 +66,17 @@ impl State {
         machines.filter(|machine| !rollout.forgiven.contains(*machine) && is_rejected(machine)).cloned().collect()
     }
 
+    /// Returns whether a server or a job would wait for a set on a machine: no version is installed, and no operator has
+    /// disabled the member. As in the agent, files do not count if the machine is no longer a member of their set.
+    #[must_use]
+    pub fn lacks_set(&self, set: &SetName, machine: &MachineName) -> bool {
+        let set_and_machine = self.set(set).zip(self.machine(machine));
+        let has_none =
+            |sync: &MemberSync| sync.applied == 0 && sync.state != SyncState::Disabled || sync.state.is_gone();
+        set_and_machine.is_some_and(|(set, machine)| !set.spec.is_for(&machine.profile.labels))
+            || self.sync(set, machine).is_none_or(has_none)
+    }
+
     /// Returns what a member should have of a set; `None` if the set is not for it, or has no version for it.
     #[must_use]
     pub fn wanted_version<'a>(

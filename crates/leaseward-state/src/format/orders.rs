@@ -74,6 +74,16 @@ impl<T: Orders> Extended<T> {
         self.read_up_to(u32::MAX)
     }
 
+    /// Returns the extensions of timers, by their position in [`Orders::specs`]. A timer's spec has no room for them.
+    #[must_use]
+    pub fn timer_extensions(&self) -> BTreeMap<usize, TimerExtension> {
+        let of_timer = |(index, added): (&usize, &Doc<Extension>)| match added.get() {
+            Ok(Extension::Timer(extension)) => Some((*index, extension.clone())),
+            _ => None,
+        };
+        self.extensions.iter().filter_map(of_timer).collect()
+    }
+
     fn read_up_to(mut self, level: u32) -> T {
         for (index, spec) in self.orders.specs().into_iter().enumerate() {
             let Some(added) = self.extensions.get(&index) else { continue };
@@ -82,7 +92,7 @@ impl<T: Orders> Extended<T> {
                     *spec = spec.with_extension(extension.clone());
                 }
                 (spec @ OrderedSpec::Server(..), _) | (spec, None) => spec.withhold(),
-                // Agents read no setting of the other extensions from these orders.
+                // The other specs have no room for their extensions.
                 _ => {}
             }
         }

@@ -108,7 +108,7 @@ fn put_timer(
     check_name(name)?;
     spec.check().map_err(Refusal::Invalid)?;
     let (extension, is_same) = resolve_extension("timer", name.as_str(), state.timer_extension(name), extension)?;
-    extension.check().map_err(Refusal::Invalid)?;
+    extension.check(spec).map_err(Refusal::Invalid)?;
 
     let spec = Arc::new(spec.clone());
     let timer = match state.timer(name).cloned() {

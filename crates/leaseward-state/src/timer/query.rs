@@ -6,7 +6,7 @@ use super::change::ScheduleChange;
 use super::{HistoryEntry, Timer, TimerCommand, TimerSpec, WorkerKind};
 use crate::access::Permission;
 use crate::audit::Principal;
-use crate::name::{LeaseName, MachineName, TimerName};
+use crate::name::{LeaseName, MachineName, SetName, TimerName};
 use crate::server::FenceLevel;
 use crate::session::{Owner, Session};
 use crate::state::State;
@@ -91,11 +91,18 @@ impl State {
                 let fits = !spec.command.is_empty()
                     && spec.is_candidate(machine.as_str())
                     && spec.labels.iter().all(|(key, value)| host.profile.labels.get(key) == Some(value))
-                    && host.profile.fence >= spec.requires_fence;
+                    && host.profile.fence >= spec.requires_fence
+                    && self.missing_timer_set(name, machine).is_none();
                 let is_open = host.cordoned.is_none() && host.suspected.is_none() && host.profile.capacity != Some(0);
                 spec.grace_ms.or(host.profile.fence.min(FenceLevel::F2).grace_ms()).filter(|_| fits && is_open)
             }
         }
+    }
+
+    /// Returns a config set that a timer needs, and of which a machine has no files.
+    #[must_use]
+    pub fn missing_timer_set(&self, name: &TimerName, machine: &MachineName) -> Option<&SetName> {
+        self.timer_extension(name)?.needs_sets.iter().find(|set| self.lacks_set(set, machine))
     }
 
     /// Returns the machine whose agent owns a session: the machine's own, or that of its timer worker.

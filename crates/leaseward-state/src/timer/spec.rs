@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::doc::document;
 use crate::limits::{LOCK_DELAY_MS_MAX, SPEC_BYTES_MAX, TIMER_DURATION_MS_MAX, TIMER_INTERVAL_MS_MIN};
-use crate::name::MachineName;
-use crate::process::check_optional;
+use crate::name::{MachineName, SetName};
+use crate::process::{check_env_file, check_optional};
 use crate::refusal::Refusal;
 use crate::server::FenceLevel;
 
@@ -178,21 +178,32 @@ document! {
     pub struct TimerExtension {
         /// The longest random delay of a scheduled run, in milliseconds.
         pub random_delay_ms: u64 = since crate::feature::TEMPLATE_INPUTS,
+        /// A file of variables on the worker's machine. With a leading `-`, the file may be missing.
+        pub env_file: Option<String> = since crate::feature::TIMER_FILES,
+        /// Config sets that must be on the machine's disk before an attempt starts.
+        pub needs_sets: Vec<SetName> = since crate::feature::TIMER_FILES,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
 }
 
 impl TimerExtension {
-    /// Checks the settings.
+    /// Checks the settings, together with their spec.
     ///
     /// # Errors
     /// The rule that they break.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self, spec: &TimerSpec) -> Result<(), String> {
         if self.random_delay_ms > TIMER_DURATION_MS_MAX {
             return Err("`random_delay` must be at most 366d".into());
         }
-        Ok(())
+        if spec.command.is_empty() && (self.env_file.is_some() || !self.needs_sets.is_empty()) {
+            return Err("`env_file` and `config` need a `command`".into());
+        }
+        // Decoding does not validate a name.
+        for set in &self.needs_sets {
+            SetName::new(set.as_str()).map_err(|error| format!("`config`: {error}"))?;
+        }
+        check_env_file(self.env_file.as_deref())
     }
 
     /// Returns the settings that a worker must obey. The leader applies the delay, so older workers can run the timer.

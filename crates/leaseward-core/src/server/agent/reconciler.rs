@@ -34,7 +34,7 @@ use tracing::warn;
 pub(crate) use self::messages::{Effect, Facts, Grants, Input, ServerEvent, Step};
 use self::orders::Pass;
 use self::record::{AfterStop, Instance, Phase, Record};
-use super::sets::Sets;
+use crate::machine::sets::Sets;
 use crate::server::outage::stop_budget;
 
 /// The share of the stop budget for a graceful stop. The shims begin theirs at this point too, which is later than the

@@ -6,17 +6,21 @@
 use std::future::pending;
 use std::time::Duration;
 
-use leaseward_machine::{BootInstant, GuardOrder, Guarded, Job, JobExit};
+use leaseward_machine::{BootInstant, GuardOrder, Guarded, Job, JobExit, JobFiles};
 use leaseward_os::{Account, spawn_blocking};
 use leaseward_state::server::{Exit, FenceLevel};
 use leaseward_state::timer::{AttemptResult, Outcome};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::Commands;
+use crate::machine::sets::{Needs, SetAvailability};
 use crate::timer::attempt::{Assignment, AttemptEnd, STOP_TIMEOUT};
 use crate::timer::{millis, run_id};
+
+/// How often an attempt that waits for config looks again.
+const SETS_POLL: Duration = Duration::from_millis(50);
 
 /// What the agent saw of a command's end.
 #[derive(Default)]
@@ -34,6 +38,12 @@ pub(super) async fn run(commands: Commands, assignment: Assignment) -> AttemptEn
         info!(timer = %assignment.timer, token = %assignment.run.attempt.token, "timer attempt adopted");
         (started, job.adopt().await)
     } else {
+        if let Err(output) = assignment.run.spec.check_runnable() {
+            return AttemptEnd::Ended(AttemptResult { output, ..Outcome::Failed.into() });
+        }
+        if let Err(why) = await_sets(&commands, &assignment).await {
+            return AttemptEnd::NotStarted(why);
+        }
         let started = BootInstant::now();
         match start(&commands, &assignment, &job).await {
             Ok(command) => (started, Some(command)),
@@ -51,6 +61,28 @@ pub(super) async fn run(commands: Commands, assignment: Assignment) -> AttemptEn
     let duration = recorded.map_or_else(BootInstant::now, |record| record.at).saturating_since(started);
     let (outcome, exit) = conclude(&end, recorded, duration >= assignment.timeout());
     AttemptEnd::Ended(AttemptResult { outcome, exit, duration_ms: Some(millis(duration)), output: job.output().await })
+}
+
+/// Waits as a server does until the timer's config sets are on this machine. The leader chose the machine by its last
+/// reports, which may be from before a reboot.
+async fn await_sets(commands: &Commands, assignment: &Assignment) -> Result<(), String> {
+    let lease = assignment.timer.lease();
+    let sets: Vec<_> = assignment.extension.needs_sets.iter().map(ToString::to_string).collect();
+    let (needs, mut wait) = (Needs { server: lease.as_str(), sets: &sets, start_timeout: None }, None);
+    loop {
+        let availability = {
+            let shared = commands.sets.borrow();
+            shared.local.needed_by(Instant::now(), &shared.orders, &needs, &mut wait)
+        };
+        match availability {
+            SetAvailability::Available => return Ok(()),
+            SetAvailability::Missing(why) => return Err(why),
+            SetAvailability::Awaited { .. } => sleep(SETS_POLL).await,
+        }
+        if !assignment.may_start().await {
+            return Err(String::new());
+        }
+    }
 }
 
 async fn start(commands: &Commands, assignment: &Assignment, job: &Job) -> Result<Guarded, String> {
@@ -77,7 +109,11 @@ async fn start(commands: &Commands, assignment: &Assignment, job: &Job) -> Resul
         real_time: config.real_time,
     };
     let unfenced = commands.fence == FenceLevel::F0;
-    job.start(order, spec, assignment.stop_budget, unfenced).await.map_err(|error| error.to_string())
+    // A shim has another working directory.
+    let log_dir = std::path::absolute(&config.log_dir).unwrap_or_else(|_| config.log_dir.clone());
+    let heading = format!("{}, attempt {}", run_id(timer, attempt.occurrence), attempt.number);
+    let files = JobFiles { env_file: assignment.extension.env_file.as_deref(), log_dir: &log_dir, heading: &heading };
+    job.start(order, spec, files, assignment.stop_budget, unfenced).await.map_err(|error| error.to_string())
 }
 
 /// A spec that cannot run has failed. A machine that cannot start a job gives it back, so that another one tries.

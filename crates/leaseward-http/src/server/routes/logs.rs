@@ -3,8 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use futures_util::future::join_all;
-use leaseward_raft::limits::AGENT_QUERY_TIMEOUT;
-use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
+use leaseward_raft::net::wire::AgentQueryKind;
 use leaseward_state::server::instance_name;
 use leaseward_state::{Code, MachineName, ServerName, State as ClusterState};
 use serde::Deserialize;
@@ -13,6 +12,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::access::reader::Reader;
+use crate::agent_logs::query_lines;
 use crate::api::Api;
 use crate::extract::{Freshness, Params, name, not_found};
 use crate::limits::{LOG_LINES_DEFAULT, LOGGED_INSTANCES_MAX};
@@ -107,23 +107,11 @@ async fn fetch(
 ) -> Result<Vec<String>, Box<Problem>> {
     let instance = instance_name(server, machine).ok().filter(|_| state.is_per_machine(server));
     let server = instance.as_ref().unwrap_or(server);
-    let unreachable = |why: String| {
-        problem::of(Code::AgentUnreachable, format!("cannot read the logs of {server} from {machine}: {why}"))
-    };
-    if state.machine(machine).is_none_or(|at| at.session.is_none()) {
-        return Err(unreachable("its agent is not connected".into()).into());
-    }
-    match api.replica.query_agent(machine.clone(), AgentQueryKind::Printed { server: server.clone(), lines }).await {
-        Some(AgentQueryResult::Lines(lines)) => Ok(lines),
-        Some(AgentQueryResult::Failed { code, why }) => {
-            Err(problem::with_code(&code, format!("{machine}: {why}")).into())
-        }
+    let query = AgentQueryKind::Printed { server: server.clone(), lines };
+    match query_lines(api, state, server.as_str(), machine, query).await? {
+        Some(lines) => Ok(lines),
         // The agent creates the log a moment after the assignment.
-        Some(_) if state.server(server).is_some_and(|it| it.last_machine.as_ref() == Some(machine)) => Ok(Vec::new()),
-        Some(_) => Err(problem::of(Code::NotFound, format!("{server} has no logs on {machine}")).into()),
-        None => {
-            Err(unreachable(format!("timed out after {} s waiting for its agent", AGENT_QUERY_TIMEOUT.as_secs()))
-                .into())
-        }
+        None if state.server(server).is_some_and(|it| it.last_machine.as_ref() == Some(machine)) => Ok(Vec::new()),
+        None => Err(problem::of(Code::NotFound, format!("{server} has no logs on {machine}")).into()),
     }
 }

@@ -1,4 +1,4 @@
-//! Removes the logs and records of servers that no longer run on this machine.
+//! Removes the logs and records of servers that no longer run on this machine, and the logs of such timers.
 //!
 //! A machine does not learn whether such a server was removed or only moved, and its last log may explain a failure. So
 //! the files stay for a week, within limits on their number and size.
@@ -17,7 +17,7 @@ use leaseward_state::name::ServerName;
 use tracing::debug;
 
 use super::Owner;
-use crate::files::Files;
+use crate::files::{Files, job_dirs, job_log_stem, live_records};
 use crate::limits::{FORMER_LOG_BYTES_MAX, FORMER_SERVER_RETENTION, FORMER_SERVER_RETENTION_MIN, FORMER_SERVERS_MAX};
 use crate::supervisor::entry::State;
 
@@ -92,11 +92,15 @@ fn scan(run_dir: &Path, log_dir: &Path) -> FormerServers {
         former.add(path, &file);
     }
 
-    // The log directory may be shared with other programs, so only the logs of servers that ran here count.
+    // The log directory may be shared with other programs, so only the logs of servers and timers that ran here count.
     let logs = files_in(log_dir, &LOGS);
     let stem = |server: &str| Files::new(run_dir, server).stem().to_owned();
-    for (server, ..) in logs.iter().filter(|(_, suffix, ..)| *suffix == ".shim") {
+    let of_timers = job_log_stem("timer/");
+    for (server, ..) in logs.iter().filter(|(name, suffix, ..)| *suffix == ".shim" || name.starts_with(&of_timers)) {
         servers.entry(stem(server)).or_default();
+    }
+    for live in job_dirs(run_dir).flat_map(|dir| live_records(&dir)) {
+        servers.entry(stem(&job_log_stem(&live.order.lease))).or_default().is_active = true;
     }
     for (server, _, path, file) in logs {
         servers.get_mut(&stem(&server)).into_iter().for_each(|former| former.add(path.clone(), &file));

@@ -63,6 +63,13 @@ pub enum AgentQueryKind {
     /// Requests the octal mode of a set's directory as one line, or no line if every user may enter it. Only for an
     /// agent whose [`AgentQueryKind::level`] is at least 30.
     PrivateMode(SetName),
+    /// As [`Self::Printed`], for the jobs of a timer. Only for an agent whose [`AgentQueryKind::level`] is at least 31.
+    TimerLogs {
+        /// The timer whose logs are requested.
+        timer: leaseward_state::TimerName,
+        /// How many lines to return, counted from the end.
+        lines: u32,
+    },
 }
 
 impl AgentQueryKind {

@@ -14,8 +14,8 @@ use tracing::info;
 
 use super::record::{AfterStop, Drain, Instance, Phase, Start};
 use super::{Effect, Facts, Server, Step};
+use crate::machine::sets::{Needs, SetAvailability, Sets};
 use crate::server::agent::kills::Kill;
-use crate::server::agent::sets::{SetAvailability, Sets};
 
 /// What one pass over the orders reads.
 pub(super) struct Pass<'a> {
@@ -132,7 +132,9 @@ impl Server<'_> {
         }
 
         let token = start.token;
-        let (step, phase) = match pass.sets.needed_by(pass.now, pass.view, self.name, spec, &mut start.config_wait) {
+        let start_timeout = Some(Duration::from_millis(spec.start_timeout_ms));
+        let needs = Needs { server: self.name.as_str(), sets: &spec.needs_sets, start_timeout };
+        let (step, phase) = match pass.sets.needed_by(pass.now, &pass.view.sets, &needs, &mut start.config_wait) {
             SetAvailability::Awaited { set, is_new } => {
                 (is_new.then(|| format!("waiting for config/{set}")), Phase::Waiting(start))
             }

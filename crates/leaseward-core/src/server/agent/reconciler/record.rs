@@ -25,8 +25,8 @@ use tokio::time::Instant;
 
 use super::clients::Clients;
 use crate::limits::ADOPTED_READY_TIMEOUT;
+use crate::machine::sets::ConfigWait;
 use crate::server::agent::RETRY_AFTER;
-use crate::server::agent::sets::ConfigWait;
 
 /// The first pause before a start is retried. It doubles up to [`RETRY_AFTER`].
 const START_RETRY_FIRST: Duration = Duration::from_millis(10);

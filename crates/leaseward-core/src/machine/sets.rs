@@ -1,4 +1,4 @@
-//! Decides whether a server has the config sets that it needs to start.
+//! Decides whether a server or a job has the config sets that it needs to start.
 //!
 //! Invariants:
 //! - A server needs a local version of each set, unless an operator pinned the current files.
@@ -8,10 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_raft::net::wire::MachineView;
+use leaseward_raft::net::wire::SetOrder;
+use leaseward_state::SetName;
 use leaseward_state::config::SyncState;
-use leaseward_state::server::ServerSpec;
-use leaseward_state::{ServerName, SetName};
 use leaseward_sync::member::Report;
 use tokio::time::Instant;
 use tracing::warn;
@@ -29,15 +28,31 @@ pub(crate) struct Sets {
     rejected: BTreeMap<SetName, u64>,
 }
 
+/// The orders and the local status of the sets, for the tasks outside the servers' loop.
+#[derive(Default)]
+pub(crate) struct SharedSets {
+    pub(crate) orders: BTreeMap<SetName, SetOrder>,
+    pub(crate) local: Sets,
+}
+
+/// The sets that a server or a job needs.
+pub(crate) struct Needs<'a> {
+    /// The server's name or the timer's lease, for the log.
+    pub(crate) server: &'a str,
+    pub(crate) sets: &'a [String],
+    /// How long a server waits for a first version. A job does not, because it goes only to a machine that has had one.
+    pub(crate) start_timeout: Option<Duration>,
+}
+
 /// A server's wait for config: when it began, and the set last awaited.
-pub(super) struct ConfigWait {
+pub(crate) struct ConfigWait {
     since: Instant,
     set: SetName,
 }
 
 /// Whether a server's config sets are available.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum SetAvailability {
+pub(crate) enum SetAvailability {
     Available,
     /// The server waits for this set. `is_new` is true when that wait begins.
     Awaited {
@@ -49,7 +64,7 @@ pub(super) enum SetAvailability {
 }
 
 impl Sets {
-    pub(super) fn record(&mut self, report: &Report) {
+    pub(crate) fn record(&mut self, report: &Report) {
         self.rejected.remove(&report.set);
         if report.state.is_gone() {
             self.applied.remove(&report.set);
@@ -70,20 +85,19 @@ impl Sets {
     }
 
     /// Returns whether a server has its sets. The timeout runs from the first call that fills `wait`.
-    pub(super) fn needed_by(
+    pub(crate) fn needed_by(
         &self,
         now: Instant,
-        view: &MachineView,
-        server: &ServerName,
-        spec: &ServerSpec,
+        orders: &BTreeMap<SetName, SetOrder>,
+        &Needs { server, sets, start_timeout }: &Needs<'_>,
         wait: &mut Option<ConfigWait>,
     ) -> SetAvailability {
         let waited = wait.as_ref();
         let since = waited.map_or(now, |waited| waited.since);
 
         let mut needed = SetAvailability::Available;
-        for set in spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
-            let assigned = view.sets.get(&set);
+        for set in sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
+            let assigned = orders.get(&set);
             let wanted = assigned.and_then(|assigned| assigned.live).map(|live| live.number);
 
             // Files of a deleted or unassigned set do not count, because the next agent would not know of them.
@@ -107,8 +121,11 @@ impl Sets {
                 (None, _) if assigned.is_none() => Some("no version is assigned to this machine".to_owned()),
                 (None, Some(reason)) => Some(reason.clone()),
                 // A large set takes time, and a first version may wait for its rollout step.
-                (None, None) if now - since < Duration::from_millis(spec.start_timeout_ms) => None,
-                (None, None) => Some("timed out after the server's start_timeout".to_owned()),
+                (None, None) => match start_timeout {
+                    Some(timeout) if now - since < timeout => None,
+                    Some(_) => Some("timed out after the server's start_timeout".to_owned()),
+                    None => Some("no version has arrived".to_owned()),
+                },
             };
 
             // An awaited set does not end the loop, because a later set may already be known to be missing.
@@ -131,7 +148,7 @@ impl Sets {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_raft::net::wire::{SetOrder, VersionOrder};
+    use leaseward_raft::net::wire::VersionOrder;
     use leaseward_state::config::render_inputs::RenderInputs;
     use leaseward_state::config::spec::SetSpec;
     use leaseward_state::config::{Digest, DriftedPath};
@@ -150,23 +167,21 @@ mod tests {
             let (live, staged) = (live.map(version), staged.map(version));
             (set.clone(), SetOrder { live, staged, attempt: 0, labels: None, spec: Default::default() })
         });
-        let server = ServerName::new("pay").expect("a name");
-        let view = MachineView { sets: sets.into_iter().collect(), ..MachineView::default() };
-        let start_timeout_ms = 3 * SETS_WITHIN.as_millis() as u64;
-        let spec = ServerSpec { needs_sets: vec!["app".into()], start_timeout_ms, ..ServerSpec::new(["serve"]) };
+        let orders = sets.into_iter().collect();
+        let needs = Needs { server: "pay", sets: &["app".to_owned()], start_timeout: Some(3 * SETS_WITHIN) };
         let mut sets = Sets::default();
         let terms = RenderInputs::of(0, &SetSpec::default(), &BTreeMap::new());
         sets.record(&Report { set, applied, state, terms });
         let (mut now, mut waited) = (Instant::now(), None);
-        let mut results = vec![sets.needed_by(now, &view, &server, &spec, &mut waited)];
+        let mut results = vec![sets.needed_by(now, &orders, &needs, &mut waited)];
         for wait in [SETS_WITHIN, 2 * SETS_WITHIN] {
             if matches!(results.last(), Some(SetAvailability::Awaited { .. })) {
                 now += wait;
-                results.push(sets.needed_by(now, &view, &server, &spec, &mut waited));
+                results.push(sets.needed_by(now, &orders, &needs, &mut waited));
             }
         }
         assert_eq!(
-            Some(&sets.needed_by(now, &view, &server, &spec, &mut waited)),
+            Some(&sets.needed_by(now, &orders, &needs, &mut waited)),
             results.last(),
             "a start that is tried again waits anew"
         );
