@@ -28,6 +28,7 @@ mod config_programs;
 mod config_publish_wait;
 mod config_readers;
 mod config_secrets;
+mod config_servers;
 mod config_takeover;
 mod config_templates;
 mod config_unattended;

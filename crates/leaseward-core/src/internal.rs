@@ -20,6 +20,7 @@ use crate::client::keepalive::{Keeper, KeeperOptions};
 pub use crate::client::lockout::{Admission, lockout_repair, try_certificate};
 use crate::cluster::{self, Cluster};
 pub use crate::config::leader::adopt::member_private_mode;
+pub use crate::config::leader::rollouts::run_rollouts;
 pub use crate::content::shared::{download_all, upload_all};
 pub use crate::content::{PreparedVersion, QuorumContent};
 pub use crate::notify::leader::{LostVersions, run_notifications};

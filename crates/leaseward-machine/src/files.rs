@@ -26,7 +26,7 @@ use crate::os::clock::BootInstant;
 pub(crate) use crate::os::lock::{lock, open_lock};
 pub(crate) use crate::os::output::with_output;
 use crate::os::process::ProcessId;
-use crate::os::stall;
+use crate::os::{fnv1a, stall};
 use crate::shim::protocol::{Order, Work};
 
 /// The link in a run directory to a directory that survives a reboot. Without it, the run directory must do so itself.
@@ -48,6 +48,9 @@ pub(crate) struct LiveRecord {
     pub(crate) order: Order,
     pub(crate) shim: ProcessId,
     pub(crate) init: ProcessId,
+    /// The fingerprint of the variables that the server got from its `env_file`. Shims of earlier releases omit it.
+    #[serde(default)]
+    pub(crate) variables: Option<u64>,
 }
 
 /// Written by a shim when it has seen the end of every process of its server.
@@ -235,10 +238,6 @@ impl Files {
         let record: ExitRecord = read(&self.exit()).ok()?;
         (record.init == init && record.order.boot_id == boot_id).then_some(record)
     }
-}
-
-fn fnv1a(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 /// Atomically replaces a file with `value` as JSON, readable only by its owner.

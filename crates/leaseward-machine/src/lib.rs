@@ -60,6 +60,7 @@ pub use piped::run_piped;
 pub use resources::mount::stray::MountScanner;
 pub use shim::context::{Exec, ExecFailure, ExecOutput};
 pub use spawn_error::SpawnError;
+pub use supervisor::owner::condition::Condition;
 pub use supervisor::owner::held_mounts::HeldMounts;
 pub use supervisor::{
     Adopted, StartOrder, StopMode, Supervisor, SupervisorConfig, SupervisorEvent, SupervisorEventKind, logs, timer_logs,

@@ -26,3 +26,8 @@ mod writable;
 pub(crate) fn random_suffix() -> u32 {
     std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0_u8) as u32
 }
+
+/// Returns a hash that stays the same in every release, because shims outlive upgrades.
+pub(crate) fn fnv1a(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+}

@@ -184,6 +184,8 @@ pub enum SafetyRule {
     ResetHandOver,
     /// No machine is reset at the cost of the quorum.
     ResetQuorum,
+    /// A member rejects a config version after which its healthy server fails.
+    VersionTrial,
 }
 
 #[cfg(feature = "mutants")]

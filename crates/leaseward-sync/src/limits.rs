@@ -392,3 +392,12 @@ pub const MISSING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process that outlives its hook by this long is reported. Helpers that are about to exit are not.
 pub(crate) const SURVIVORS_AFTER: Duration = Duration::from_secs(1);
+
+/// How long a reloaded server gets to load a version, and to crash of it, before it is checked.
+pub const TRIAL_MIN: Duration = Duration::from_secs(2);
+
+/// The interval at which a member looks at the servers that a version is tried on.
+pub const TRIAL_POLL: Duration = Duration::from_millis(100);
+
+/// For this long after a failure, a server that is ready may be in a crash loop.
+pub const RECENT_FAILURE: Duration = Duration::from_secs(60);

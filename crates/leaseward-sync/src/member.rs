@@ -27,6 +27,7 @@ pub mod servers;
 mod source;
 pub(crate) mod task;
 pub mod template;
+pub mod trial;
 mod watch_scope;
 
 use std::cmp::Reverse;
@@ -88,6 +89,8 @@ pub struct WantedSet {
     pub spec: Arc<SetSpec>,
     /// The labels to render with, instead of those in the agent's settings.
     pub labels: Option<BTreeMap<String, String>>,
+    /// How long the servers that are reloaded for the live version are watched.
+    pub watch: leaseward_state::config::rollout::Watch,
 }
 
 /// The desired state of all sets. Sets that are absent are left alone.

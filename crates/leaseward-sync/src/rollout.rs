@@ -8,6 +8,7 @@
 //! - Too many failures take precedence over other steps. They halt the rollout, or roll it back if there is a base
 //!   version.
 //! - A member whose directory no program is known to read is no canary, and comes last: its check proves nothing.
+//! - A member that runs the set's `reload.server` is preferred as a canary, because only it tries the version out.
 //! - Failures never stop a rollback.
 //! - Only one set drains machines at a time, except for machines that are already out.
 //!
@@ -22,6 +23,7 @@ use leaseward_state::config::spec::RolloutRule;
 use leaseward_state::config::{MemberSync, SetStep, SyncState};
 use leaseward_state::machine::Machine;
 use leaseward_state::name::{MachineName, SetName};
+use leaseward_state::server::ServerStatus;
 use leaseward_state::state::{ConfigSet, State};
 
 use crate::limits::REASON_CHARS;
@@ -272,6 +274,8 @@ struct Member<'a> {
     has_no_version: bool,
     /// Whether it was released for an earlier version, and has not applied that yet.
     is_late: bool,
+    /// Whether the server in the set's `reload.server` is running there.
+    runs_server: bool,
 }
 
 fn names<'m, 'a: 'm>(members: impl Iterator<Item = &'m Member<'a>>) -> Vec<MachineName> {
@@ -303,6 +307,7 @@ impl<'a> Members<'a> {
                 && state
                     .sync(name, machine_name)
                     .is_none_or(|sync| sync.applied == 0 && sync.state != SyncState::Disabled),
+            runs_server: runs_server(state, set, machine_name),
             is_late: rollout.kept.get(machine_name).is_some_and(|kept| {
                 state.sync(name, machine_name).is_none_or(|sync| {
                     let is_over =
@@ -371,7 +376,8 @@ impl<'a> Members<'a> {
             rule.canary_labels.iter().all(|(key, value)| labels.get(key) == Some(value))
         };
         // Released members stay the canaries when other members join or leave.
-        reachable.sort_by_key(|member| (!member.released, !has_canary_labels(member), member.name));
+        reachable
+            .sort_by_key(|member| (!member.released, !has_canary_labels(member), !member.runs_server, member.name));
         reachable.into_iter().take(rule.canaries as usize).map(|member| member.name.clone()).collect()
     }
 }
@@ -380,6 +386,13 @@ impl PartialOrd for MemberProgress {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some((*self as u8).cmp(&(*other as u8)))
     }
+}
+
+fn runs_server(state: &State, set: &ConfigSet, machine: &MachineName) -> bool {
+    let named = set.spec.reload.as_ref().and_then(|hook| hook.server.as_ref());
+    let server = named.and_then(|named| state.server(state.instance_on(named, machine).unwrap_or(named)));
+    let assignment = server.and_then(|server| server.assignment());
+    assignment.is_some_and(|at| at.machine == *machine && matches!(at.status, ServerStatus::Running { .. }))
 }
 
 fn progress(sync: Option<&MemberSync>, version: u64) -> MemberProgress {

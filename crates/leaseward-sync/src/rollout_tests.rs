@@ -217,6 +217,26 @@ fn canaries_go_first_and_bake_before_the_batches() {
 }
 
 #[test]
+fn released_members_watch_their_servers_until_the_end_but_not_in_a_rollback() {
+    use leaseward_state::config::rollout::Watch;
+    use leaseward_state::poll::Respond;
+
+    let watch = |cluster: &Cluster, machine: &str| {
+        let poll = leaseward_state::machine::MachinePoll(name(machine), leaseward_state::Revision(0));
+        poll.respond(&cluster.state).read().watches.get(&app()).copied().unwrap_or_default()
+    };
+    let rule = RolloutRule { canaries: 1, roll_back: true, ..RolloutRule::default() };
+    let mut cluster = Cluster::new(&["a1", "a2"], rule);
+    assert_eq!(cluster.step(0), "a1");
+    assert_eq!(watch(&cluster, "a1"), Watch::UntilRolloutEnds { fallback: Some((1, Digest([7; 32]))) });
+    assert_eq!(watch(&cluster, "a2"), Watch::Briefly);
+
+    cluster.report("a1", 1, SyncState::Rejected { version: 2, why: "server web failed".into() });
+    cluster.step(0);
+    assert_eq!([watch(&cluster, "a1"), watch(&cluster, "a2")], [Watch::Never; 2]);
+}
+
+#[test]
 fn pending_canary_holds_back_the_rest_and_stays_the_canary() {
     for max_unavailable in [0, 3] {
         let rule = RolloutRule { canaries: 1, max_unavailable, ..RolloutRule::default() };

@@ -35,7 +35,7 @@ use crate::workload::placement::check_standby;
 use crate::workload::services::Instances;
 use crate::workload::store::StoreHosts;
 use crate::workload::units::check_units;
-use crate::workload::{Workload, liveness};
+use crate::workload::{Workload, canaries, liveness};
 
 /// The time-out of a machine's watchdog, and how often it is petted.
 const WATCHDOG: Duration = Duration::from_secs(1);
@@ -273,6 +273,11 @@ impl Agent {
                 views.clone(),
             ));
             helpers.spawn(check_standby(host, checker, self.client.another(), keepalive.session(), views.clone()));
+        }
+        if self.config.workloads.contains(&Workload::Canaries) {
+            let (host, checker) = (Arc::clone(&self.host), self.checker.clone());
+            let member = canaries::Member { host, checker, client: self.client.another() };
+            helpers.spawn(member.follow(self.supervisor.clone(), views.clone()));
         }
         if self.config.workloads.contains(&Workload::Links) {
             let (host, checker) = (Arc::clone(&self.host), self.checker.clone());

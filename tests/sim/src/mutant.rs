@@ -104,6 +104,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("companion-start", Mutant::Capability(SafetyRule::CompanionStart)),
     ("companion-stop", Mutant::Capability(SafetyRule::CompanionStop)),
     ("rollout-waits", Mutant::Capability(SafetyRule::RolloutWaits)),
+    ("version-trial", Mutant::Capability(SafetyRule::VersionTrial)),
     ("standby-fit", Mutant::Capability(SafetyRule::StandbyFit)),
     ("unit-strays", Mutant::Capability(SafetyRule::UnitStrays)),
     ("mount-strays", Mutant::Capability(SafetyRule::MountStrays)),

@@ -1,6 +1,7 @@
 //! Scenarios: random faults, and scripts that target the critical instants of a guarantee.
 
 mod aimed;
+mod canaries;
 mod capabilities;
 mod churn;
 mod disk_users;

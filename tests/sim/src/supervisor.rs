@@ -18,6 +18,7 @@ use leaseward_machine::{Adopted, BootInstant, Error, HeldMounts, StartOrder, Sto
 use leaseward_raft::runtime::clock::{ClockKind, read};
 use leaseward_raft::runtime::random::between;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
+use leaseward_sync::member::servers::{Health, Servers, ServersFuture};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -45,6 +46,8 @@ struct Shared {
     entries: Mutex<BTreeMap<ServerName, Entry>>,
     /// Notified after each change of the entries.
     changes: watch::Sender<()>,
+    /// When each server last crashed.
+    crashes: Mutex<BTreeMap<ServerName, Instant>>,
     events: mpsc::Sender<SupervisorEvent>,
     held_mounts: watch::Sender<BTreeMap<ServerName, HeldMounts>>,
 }
@@ -89,8 +92,9 @@ impl Supervisor {
         let (events, receiver) = mpsc::channel(4_096);
         let (host, config, checker) = (Arc::clone(host), config.clone(), checker.clone());
         let found = checker.instances_on(host.id(), host.now());
-        let (entries, changes, held_mounts) = Default::default();
-        let supervisor = Self(Arc::new(Shared { host, config, checker, entries, changes, events, held_mounts }));
+        let (entries, changes, crashes, held_mounts) = Default::default();
+        let supervisor =
+            Self(Arc::new(Shared { host, config, checker, entries, changes, crashes, events, held_mounts }));
 
         let mut adopted = Vec::new();
         for (number, found) in found {
@@ -180,6 +184,21 @@ impl Supervisor {
         self.entries().insert(name.clone(), Entry::new(token, number, Phase::Launching, attempt));
         self.publish_held_mounts();
         Ok(Some(number))
+    }
+}
+
+impl std::fmt::Debug for Supervisor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.0.host.name())
+    }
+}
+
+impl Servers for Supervisor {
+    fn health<'a>(&'a self, server: &'a ServerName) -> ServersFuture<'a, Health> {
+        let phase = self.entries().get(server).map_or(Phase::Over, |entry| entry.phase);
+        let last_failure = self.0.crashes.lock().expect("no panic").get(server).map(|at| (*at, "it crashed".into()));
+        let (is_active, is_ready) = (phase != Phase::Over, phase == Phase::Ready);
+        Box::pin(async move { Health { is_active, is_ready, is_in_doubt: false, last_failure } })
     }
 }
 

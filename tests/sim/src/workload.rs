@@ -2,6 +2,7 @@
 //! checker.
 
 pub(crate) mod backups;
+pub(crate) mod canaries;
 pub(crate) mod keys;
 pub(crate) mod links;
 pub(crate) mod liveness;
@@ -17,9 +18,13 @@ pub(crate) mod work;
 
 use std::fmt::Debug;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_raft::Replica;
 use leaseward_raft::runtime::random::between;
+use leaseward_state::State;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// An optional workload.
@@ -41,6 +46,8 @@ pub enum Workload {
     Placement,
     /// Every agent reports whether its neighbours answer.
     Links,
+    /// The leader rolls out a config set that the servers read.
+    Canaries,
     /// Every voter serves transactions, locks and a watcher of the key-value store.
     Keys,
     /// The leader delivers notifications.
@@ -64,6 +71,18 @@ pub(crate) const AFTER: &[(&str, &str)] = &[("s2", "s0"), ("s3", "s2")];
 /// Parses a name that the simulation itself has chosen.
 pub(crate) fn name<T: FromStr<Err: Debug>>(text: &str) -> T {
     text.parse().expect("the name is valid")
+}
+
+/// Follows a voter's state, as the leader's loops do.
+fn states(replica: &Replica) -> watch::Receiver<Arc<State>> {
+    let mut published = replica.published();
+    let (publish, states) = watch::channel(Arc::clone(&published.borrow_and_update().state));
+    tokio::spawn(async move {
+        while published.changed().await.is_ok() {
+            publish.send_replace(Arc::clone(&published.borrow_and_update().state));
+        }
+    });
+    states
 }
 
 async fn pause(low_ms: u64, high_ms: u64) {

@@ -87,6 +87,7 @@ pub(crate) fn wanted_sets(view: &MachineView) -> Wanted {
                 restores,
                 spec: Arc::clone(&order.spec),
                 labels: order.labels.clone(),
+                watch: view.watches.get(set).copied().unwrap_or_default(),
             },
         )
     });

@@ -1,7 +1,7 @@
 //! Runs the leader's config loops: rollouts, and the adoption of drifted files.
 
 pub(crate) mod adopt;
-mod rollouts;
+pub(crate) mod rollouts;
 
 use crate::leader::LeaderContext;
 
@@ -10,6 +10,6 @@ pub(crate) async fn run(node: &LeaderContext) {
     let LeaderContext { replica, content, states, leadership, .. } = node;
     tokio::select! {
         () = adopt::run(replica.clone(), content.clone(), states.clone(), leadership.clone()) => {}
-        () = rollouts::run(replica.internal(), states.clone(), leadership.clone()) => {}
+        () = rollouts::run_rollouts(replica.internal(), states.clone(), leadership.clone()) => {}
     }
 }

@@ -181,6 +181,7 @@ fn wanted(view: &SetView) -> Option<WantedSet> {
         restores: view.revision.restores(),
         spec: Arc::new(spec),
         labels: None,
+        watch: leaseward_state::config::rollout::Watch::Never,
     })
 }
 

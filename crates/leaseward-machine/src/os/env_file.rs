@@ -28,6 +28,14 @@ pub(crate) struct EnvFile {
     pub(crate) writable: Option<PathBuf>,
 }
 
+impl EnvFile {
+    /// Returns a number that changes with the variables, but not with their order, quoting or comments.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let pairs: Vec<&str> = self.variables.iter().flat_map(|(name, value)| [name.as_str(), value]).collect();
+        super::fnv1a(&pairs.join("\0"))
+    }
+}
+
 /// Reads the file of a spec, if it names one. With a leading `-` on the path, a missing file is empty.
 pub(crate) fn read(setting: Option<&str>, server: &Account) -> Result<EnvFile, String> {
     let Some(setting) = setting else { return Ok(EnvFile::default()) };

@@ -34,6 +34,7 @@ pub(super) struct Job {
     environment: BTreeMap<OsString, OsString>,
     /// The variables of an `env_file` that the server's user can write, with the values that they have without it.
     untrusted: Vec<(String, Option<String>)>,
+    pub(super) env_file_fingerprint: u64,
     directory: Option<CString>,
     pub(super) user: Option<Credentials>,
     /// The program's standard output and error. `None` inherits the shim's.
@@ -61,6 +62,7 @@ impl Job {
         let mut trusted = merge(order, spec, &account, BTreeMap::new());
         let untrusted = file.variables.keys().filter(|_| file.writable.is_some());
         let untrusted = untrusted.map(|name| (name.clone(), trusted.remove(name))).collect();
+        let env_file_fingerprint = file.fingerprint();
         let variables = merge(order, spec, &account, file.variables);
         let log = io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("redirect output: {e}"))?;
         let log = Rc::new(File::from(log));
@@ -69,6 +71,7 @@ impl Job {
             directory: Some(c_string(spec.directory.as_deref().unwrap_or("/"))?),
             user: account.credentials,
             untrusted,
+            env_file_fingerprint,
             output: Some([Rc::clone(&log), log]),
             own_session: true,
             cgroup_procs: cgroup_procs.map(c_string).transpose()?,

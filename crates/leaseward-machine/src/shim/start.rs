@@ -61,6 +61,7 @@ impl Shim {
 
         // Fork the log writer before the namespace is created, so that it stays outside and survives the server.
         let mut job = Job::from_order(&order, command_line)?;
+        let variables = Some(job.env_file_fingerprint);
         let (files, is_server) = (Files::of_order(&order), matches!(order.work, Work::Server { .. }));
         let stop_grace = if files.is_some() { order.stop_grace() } else { DEADLINE_AHEAD_MAX };
         if !matches!(order.work, Work::Command) {
@@ -168,7 +169,7 @@ impl Shim {
             let marked =
                 if options.unfenced { files::write(&files.unfenced(), &marker) } else { unfenced::clear(files) };
             marked.map_err(|e| format!("update {}: {e}", files.unfenced().display()))?;
-            let live = LiveRecord { order: order.clone(), shim: status.shim, init };
+            let live = LiveRecord { order: order.clone(), shim: status.shim, init, variables };
             files::write(&files.live(), &live).map_err(|e| format!("write {}: {e}", files.live().display()))?;
         }
 

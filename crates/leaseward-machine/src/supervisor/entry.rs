@@ -1,6 +1,6 @@
 //! The supervisor's state for one server under one token.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leaseward_os::Backoff;
@@ -101,6 +101,12 @@ pub(super) struct Entry {
     pub(super) run: u64,
     pub(super) state: State,
     pub(super) last_check: Option<Result<(), Failure>>,
+    /// Ends the pause between two health checks.
+    pub(super) check_now: Arc<Notify>,
+    /// Whether a check has been requested, and has not ended.
+    pub(super) awaits_check: bool,
+    /// The fingerprint of the `env_file` when it was first compared, for an adopted run whose shim has recorded none.
+    pub(super) first_variables: Arc<OnceLock<u64>>,
     /// The proof of the last exit.
     pub(super) certificate: Option<Certificate>,
     /// Set once a caller has requested a stop. The server is not restarted then.
@@ -209,6 +215,9 @@ impl Entry {
             run: 0,
             state: State::Launching,
             last_check: None,
+            check_now: Arc::default(),
+            awaits_check: false,
+            first_variables: Arc::default(),
             certificate: None,
             stop: None,
             failure_reason: None,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use leaseward_os::{Backoff, spawn_blocking};
 use leaseward_state::Failure;
 use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::unit::{Condition, TimedUnit};
@@ -105,7 +106,7 @@ impl Plan {
 }
 
 /// Checks a server until it is cancelled. A paused server that has failed is still checked, because it may recover.
-pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl AsyncFnMut(Notice)) {
+pub(super) async fn watch(plan: Plan, mut prober: Prober, check_now: Arc<Notify>, mut notify: impl AsyncFnMut(Notice)) {
     let mut started_at = Instant::now();
     while let Some(awaited) = &plan.awaited {
         if let Ok(pid) = timeout(plan.start_timeout.max(STARTING_PAUSE), prober.started()).await {
@@ -153,7 +154,11 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
         };
         notify(Notice::Checked(result, verdict)).await;
         let pause = if tracker.ready || !plan.is_warming_up { interval } else { backoff.fail() };
-        if let Ok(pid) = timeout(pause, prober.main_replaced()).await {
+        let replaced = tokio::select! {
+            replaced = timeout(pause, prober.main_replaced()) => replaced.ok(),
+            () = check_now.notified() => None,
+        };
+        if let Some(pid) = replaced {
             notify(Notice::MainProcess(pid)).await;
         }
     }

@@ -7,6 +7,7 @@
 mod actions;
 mod addresses;
 mod adopt;
+pub(crate) mod condition;
 mod dead_ends;
 mod downtime;
 mod former;
@@ -93,6 +94,8 @@ pub(super) enum Command {
     PassMounts(ServerName, FencingToken, Option<FencingToken>),
     AllStuck(oneshot::Sender<Vec<(ServerName, FencingToken)>>),
     Status(oneshot::Sender<Vec<ServerReport>>),
+    Conditions(Option<ServerName>, oneshot::Sender<Vec<condition::Condition>>),
+    CheckNow(ServerName),
     Stuck(ServerName, oneshot::Sender<Option<Failure>>),
     Guard(Option<(PathBuf, Duration)>, oneshot::Sender<Result<Option<Duration>, String>>),
     StopLead(Duration),
@@ -149,6 +152,8 @@ pub(super) struct Owner {
     pub(super) leftovers: Leftovers,
     /// The servers whose latest [`SupervisorEventKind::Unhealthy`] was for a miss that their spec allows.
     pub(super) tolerated: watch::Sender<BTreeSet<ServerName>>,
+    /// The last failure of each server, and its time.
+    failures: BTreeMap<ServerName, (tokio::time::Instant, Failure)>,
     pub(super) held_mounts: watch::Sender<BTreeMap<ServerName, HeldMounts>>,
     /// The lock on the run directory.
     _lock: File,
@@ -184,6 +189,7 @@ impl Owner {
             state_files: BTreeMap::new(),
             leftovers: Leftovers::default(),
             tolerated: watch::Sender::default(),
+            failures: BTreeMap::new(),
             held_mounts: watch::Sender::default(),
             _lock: lock,
         }
@@ -273,6 +279,8 @@ impl Owner {
 
             Command::StopLead(lead) => self.stop_lead = lead,
             Command::Act(server, token, action) => self.act(&server, token, action),
+            Command::Conditions(only, reply) => drop(reply.send(self.conditions(only.as_ref()))),
+            Command::CheckNow(server) => self.check_now(&server),
             Command::Guard(watchdog, reply) => self.guard(watchdog, reply),
 
             Command::Stuck(server, reply) => {

@@ -16,7 +16,7 @@ use super::{MemberSync, SyncState};
 use crate::config::extension::SetExtension;
 use crate::config::program::ProgramSync;
 use crate::config::render_inputs::{RenderInputs, StaleReason};
-use crate::config::rollout::{Rollout, WantedSet};
+use crate::config::rollout::{Rollout, WantedSet, Watch};
 use crate::config::set::ConfigSet;
 use crate::machine::Machine;
 use crate::name::{MachineName, SetName};
@@ -115,6 +115,21 @@ impl State {
             (None, None) => None,
             (live, staged) => wanted(live, staged),
         }
+    }
+
+    /// Returns how long a member watches its servers after a switch, for each set in which that is not the default.
+    pub(crate) fn watches(&self, machine: &MachineName) -> BTreeMap<SetName, Watch> {
+        let watch = |(name, wanted): (&SetName, WantedSet<'_>)| {
+            let (set, live) = (self.set(name)?, wanted.live?.number);
+            if set.is_way_back(live) {
+                return Some((name.clone(), Watch::Never));
+            }
+            let rollout = set.rollout.as_ref().filter(|it| it.version == live && it.released.contains(machine))?;
+            // A version that was kept from an unfinished rollout is not known to work, so the base is the fallback.
+            let fallback = set.versions.get(&rollout.base).map(|base| (base.number, base.manifest));
+            set.pin_of(machine).is_none().then(|| (name.clone(), Watch::UntilRolloutEnds { fallback }))
+        };
+        self.wanted_sets(machine).filter_map(watch).collect()
     }
 
     /// Returns whether a machine's latest report rejects this version of a set.

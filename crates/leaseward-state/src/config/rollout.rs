@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Version;
 use super::spec::SetSpec;
+use super::{Digest, Version};
 use crate::failure::Failure;
 use crate::name::MachineName;
 use crate::token::{Revision, UnixMillis};
@@ -67,6 +67,21 @@ pub struct Pin {
     pub by: String,
     /// The reason.
     pub why: String,
+}
+
+/// How long a member watches the servers that it has reloaded for a version.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Watch {
+    /// Until they have passed a check, just after the reload.
+    #[default]
+    Briefly,
+    /// Not at all, because the version is a rollback. A late crash must not lead back to the bad version.
+    Never,
+    /// For as long as this order stands.
+    UntilRolloutEnds {
+        /// The number and the manifest of the version to which the member returns if a server fails.
+        fallback: Option<(u64, Digest)>,
+    },
 }
 
 /// What a member should have of a set.

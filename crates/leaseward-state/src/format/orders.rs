@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::rollout::Watch;
 use crate::doc::Doc;
 use crate::extension::Extension;
 use crate::format::server_extension::ServerExtension;
 use crate::format::withheld::OrderedSpec;
+use crate::name::SetName;
 use crate::server::AddressOrders;
 use crate::state::State;
 use crate::timer::spec::TimerExtension;
@@ -22,6 +24,11 @@ pub trait Orders {
 
     /// Returns its orders about addresses, if it is of a kind that has any.
     fn addresses(&mut self) -> Option<&mut AddressOrders> {
+        None
+    }
+
+    /// Returns its orders to watch servers after a switch, if it is of a kind that has any.
+    fn watches(&mut self) -> Option<&mut BTreeMap<SetName, Watch>> {
         None
     }
 
@@ -40,6 +47,8 @@ pub struct Extended<T> {
     /// An agent of an earlier release ignores these.
     #[serde(default, skip_serializing_if = "crate::doc::is_default")]
     addresses: AddressOrders,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    watches: BTreeMap<SetName, Watch>,
 }
 
 impl<T: Orders> Extended<T> {
@@ -61,7 +70,8 @@ impl<T: Orders> Extended<T> {
         let per_spec = orders.specs().into_iter().map(find).enumerate();
         let extensions = per_spec.filter_map(|(index, added)| Some((index, Doc::new(&added?)))).collect();
         let addresses = orders.addresses().map(std::mem::take).unwrap_or_default();
-        Self { orders, extensions, addresses }
+        let watches = orders.watches().map(std::mem::take).unwrap_or_default();
+        Self { orders, extensions, addresses, watches }
     }
 
     /// Returns the orders for a released request, which cannot carry extensions.
@@ -98,6 +108,9 @@ impl<T: Orders> Extended<T> {
         }
         if let Some(addresses) = self.orders.addresses() {
             *addresses = self.addresses;
+        }
+        if let Some(watches) = self.orders.watches() {
+            *watches = self.watches;
         }
         self.orders
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::audit::Principal;
 use crate::bytes::SharedBytes;
-use crate::config::rollout::WantedSet;
+use crate::config::rollout::{WantedSet, Watch};
 use crate::config::spec::SetSpec;
 use crate::config::{Digest, Version};
 use crate::doc::to_cbor;
@@ -34,6 +34,9 @@ pub struct MachineView {
     /// The released layout has no room for these, so [`Extended`] carries them.
     #[serde(skip)]
     pub addresses: AddressOrders,
+    /// The sets whose servers are not watched as by default. [`Extended`] carries these too.
+    #[serde(skip)]
+    pub watches: BTreeMap<SetName, Watch>,
 }
 
 /// The desired state of one config set on a machine.
@@ -106,7 +109,8 @@ impl Respond for MachinePoll {
         };
         let sets = state.wanted_sets(machine).map(|(name, wanted)| (name.clone(), order(wanted))).collect();
         let (orders, addresses) = (state.orders(machine), state.address_orders(machine));
-        Extended::new(state, MachineView { revision: view_revision(state, machine), orders, sets, addresses })
+        let (revision, watches) = (view_revision(state, machine), state.watches(machine));
+        Extended::new(state, MachineView { revision, orders, sets, addresses, watches })
     }
 }
 
@@ -126,6 +130,10 @@ impl Orders for MachineView {
 
     fn addresses(&mut self) -> Option<&mut AddressOrders> {
         Some(&mut self.addresses)
+    }
+
+    fn watches(&mut self) -> Option<&mut BTreeMap<SetName, Watch>> {
+        Some(&mut self.watches)
     }
 }
 

@@ -65,16 +65,15 @@ impl Run<'_> {
         Hook { command, ..self.hook.clone() }
     }
 
-    /// Runs a reload, in the context of its server if it names one. Blocks, on a blocking thread of the runtime.
-    pub(crate) fn reload(&self, servers: &dyn Servers) -> Result<(), Failure> {
+    /// Runs a reload in the context of its server. Blocks, on a blocking thread of the runtime.
+    pub(crate) fn reload_server(&self, servers: &dyn Servers, request: ServerReload) -> Result<(), Failure> {
         let hook = self.expanded();
-        let Some(server) = hook.server.clone() else { return self.run_to_end() };
         let paths = ["LEASEWARD_TREE", "LEASEWARD_TARGET"].map(|key| (key, self.target.display().to_string()));
         let variables = self.environment.clone().into_iter().chain(paths);
         let environment = variables.map(|(key, value)| (key.to_owned(), value)).collect();
-        let (name, timeout) = (hook.to_string(), Duration::from_millis(self.hook.timeout_ms));
-        let reloading = servers.reload(ServerReload { server, hook, environment, timeout });
-        tokio::runtime::Handle::current().block_on(reloading).map_err(|cause| self.failure(&name, &cause))
+        let name = hook.to_string();
+        let reloading = servers.reload(ServerReload { hook: Some(hook), environment, ..request });
+        tokio::runtime::Handle::current().block_on(reloading).map(drop).map_err(|cause| self.failure(&name, &cause))
     }
 
     fn failure(&self, name: &str, cause: &Failure) -> Failure {

@@ -5,10 +5,11 @@
 //! - Failures are retried with capped exponential backoff.
 //! - A version that can never be applied, or that was rolled back, is retried only on an operator's request or when
 //!   the wanted state or the inputs of its templates change.
-//! - A failed reload causes an immediate rollback.
+//! - A failed reload causes an immediate rollback, as does a reloaded server that fails during its trial.
 //! - Every write runs on a blocking thread. The task shares its runtime with the renewals of the machine's session.
 
 mod drain;
+mod loading;
 mod maintenance;
 mod obstacles;
 mod opening;
@@ -19,6 +20,7 @@ mod rerender;
 mod staging;
 mod switching;
 pub(crate) mod unignored;
+mod watching;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +31,7 @@ use leaseward_state::Failure;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::DrainRule;
 use leaseward_state::config::{Digest, SyncState};
-use leaseward_state::name::SetName;
+use leaseward_state::name::{ServerName, SetName};
 use leaseward_state::server::Hook;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -43,6 +45,7 @@ use super::inputs::Inputs;
 use super::open_set::OpenSet;
 use super::prepare::PreparedVersion;
 use super::servers::Servers;
+use super::trial::Trial;
 use super::{Claims, DrainSlot, Gate, Report, Source, Wanted, WantedSet, WantedVersion, live_at, secrets};
 use crate::error::{Error, Result};
 use crate::format::secret::Keys;
@@ -95,6 +98,8 @@ struct FailedReload {
     /// The digest of the rendered manifest, if the templates read the cluster.
     files: Option<Digest>,
     why: Failure,
+    /// Whether a healthy server failed with the version. Another reload would find it down, and succeed.
+    has_harmed: bool,
 }
 
 /// The task's mutable state.
@@ -110,6 +115,10 @@ pub(crate) struct TaskState {
     /// Whether an operator's request was superseded before it was done, and so carries over to the next attempt.
     is_request_pending: bool,
     refused: Option<FailedReload>,
+    /// The servers that the live version is tried on. `None` until this run of the agent knows them.
+    trial: Option<Trial>,
+    /// The servers that were healthy until a version failed, if no other has been live since.
+    proven: Vec<ServerName>,
     following: RerenderState,
     /// The version that reads the cluster and fails to render or pass its check, and since when.
     failing: Option<(WantedVersion, Instant)>,
@@ -363,7 +372,7 @@ impl SetTask {
         retry_at: Option<Instant>,
         scan_at: Option<Instant>,
     ) -> WakeReason {
-        let (set, inputs) = (&self.set, self.inputs_changed());
+        let (set, inputs, doubt) = (&self.set, self.inputs_changed(), self.doubt(want));
         let changed = self.wanted.wait_for(|wanted| wanted.get(set) != want);
         let retry_at = async {
             match retry_at {
@@ -404,6 +413,7 @@ impl SetTask {
             changed = changed => if changed.is_ok() { WakeReason::Changed } else { WakeReason::Ended },
             () = inputs => WakeReason::Inputs,
             () = retry_at => WakeReason::Retry,
+            () = doubt => WakeReason::Retry,
             () = scan_at => WakeReason::Scan,
         }
     }
@@ -503,6 +513,11 @@ impl SetTask {
                 }
             }
 
+            if let Outcome::Superseded = self.follow_trial(want, goal, &opened).await? {
+                self.state.is_request_pending = is_requested;
+                return Ok(Outcome::Superseded);
+            }
+
             // The machine may have drained for a version that is no longer wanted.
             self.undrain_if_ready();
 
@@ -552,16 +567,15 @@ impl SetTask {
         opened: &OpenSet,
         is_requested: bool,
     ) -> Result<Outcome, AttemptError> {
-        let plain = Live { version: goal.number, manifest: goal.manifest };
-        if !render::is_needed(&want.spec) && self.state.live == Some(plain) {
-            return self.settle(want, goal, opened).await;
-        }
-
         // Do not retry a version whose reload failed, unless its files or its hook may have changed.
         let refused = self.state.refused.as_ref().filter(|refused| {
             (refused.version, &refused.terms, &refused.reload) == (goal, &self.terms, &want.spec.reload)
                 && !is_requested
         });
+        let is_live = self.state.live == Some(Live { version: goal.number, manifest: goal.manifest });
+        if !render::is_needed(&want.spec) && is_live && refused.is_none_or(|refused| !refused.has_harmed) {
+            return self.settle(want, goal, opened).await;
+        }
         let refused =
             refused.map(|failed| (failed.files, Error::ReloadFailed { why: failed.why.clone(), stays: false }));
         if let Some((None, error)) = refused {

@@ -246,7 +246,15 @@ impl Fixture {
             let spec = wanted.get(&set(name)).map_or_else(Arc::default, |wanted| Arc::clone(&wanted.spec));
             wanted.insert(
                 set(name),
-                WantedSet { live: Some(version), staged: None, attempt: 0, restores: 0, labels: None, spec },
+                WantedSet {
+                    live: Some(version),
+                    staged: None,
+                    attempt: 0,
+                    restores: 0,
+                    labels: None,
+                    watch: leaseward_state::config::rollout::Watch::Briefly,
+                    spec,
+                },
             );
         });
     }
@@ -304,8 +312,15 @@ impl Fixture {
     /// Changes the set's policy, but not its wanted version.
     pub(crate) fn set_policy(&self, name: &str, change: impl FnOnce(&mut SetSpec)) {
         self.wanted.send_modify(|wanted| {
-            let none =
-                || WantedSet { live: None, staged: None, attempt: 0, restores: 0, labels: None, spec: Arc::default() };
+            let none = || WantedSet {
+                live: None,
+                staged: None,
+                attempt: 0,
+                restores: 0,
+                labels: None,
+                watch: leaseward_state::config::rollout::Watch::Briefly,
+                spec: Arc::default(),
+            };
             let wanted = wanted.entry(set(name)).or_insert_with(none);
             change(Arc::make_mut(&mut wanted.spec));
         });

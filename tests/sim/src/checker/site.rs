@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward::ServerName;
+use leaseward_raft::net::wire::VersionOrder;
 use leaseward_state::notify::Problem;
 
 use super::Checker;
@@ -57,6 +58,10 @@ pub(crate) struct Site {
     /// The voter that should take the status next, and its response.
     pub(crate) status_request: Option<usize>,
     pub(crate) status: Option<Status>,
+    /// The config version whose files each host has, and since when.
+    pub(crate) config: BTreeMap<usize, (VersionOrder, WorldTime)>,
+    /// The host whose server each config version has crashed first.
+    pub(crate) crashed_by: BTreeMap<u64, usize>,
 }
 
 impl Checker {
@@ -83,6 +88,21 @@ impl Checker {
         });
         if is_back {
             self.violated(now, &format!("a fence hook switches off host {}, which has come back", hook.target));
+        }
+    }
+
+    /// Checks a member that switches to a config version now, in a rollout with one canary.
+    pub(crate) fn switch_config(&self, now: WorldTime, host: usize, version: VersionOrder) {
+        let victim = self.site(|site| {
+            site.config.insert(host, (version, now));
+            site.crashed_by.get(&version.number).copied()
+        });
+        if let Some(victim) = victim.filter(|victim| *victim != host) {
+            let number = version.number;
+            self.violated(
+                now,
+                &format!("host {host} gets version {number}, which has crashed a server on host {victim}"),
+            );
         }
     }
 

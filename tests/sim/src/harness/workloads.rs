@@ -63,6 +63,9 @@ impl Harness {
                 let replica = replica.clone();
                 tokio::spawn(async move { run_timers(&replica, leadership).await });
             }
+            if workloads.contains(&Workload::Canaries) {
+                crate::workload::canaries::lead(replica);
+            }
             if workloads.contains(&Workload::Notifications) {
                 notifications::start(Arc::clone(host), checker.clone(), replica);
             }
@@ -139,6 +142,7 @@ impl Harness {
                 | Workload::Tokens
                 | Workload::Keys
                 | Workload::Links
+                | Workload::Canaries
                 | Workload::Notifications
                 | Workload::Readiness
                 | Workload::Transfers
@@ -160,6 +164,7 @@ impl Harness {
                 Workload::Store => self.settle_store(300 * MS),
                 Workload::Placement
                 | Workload::Links
+                | Workload::Canaries
                 | Workload::Readiness
                 | Workload::Liveness
                 | Workload::Transfers => {}

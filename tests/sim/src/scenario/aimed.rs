@@ -52,6 +52,7 @@ pub const ALL: &[Scenario] = &[
     super::pair::SWITCHED_OFF,
     super::pair::INTERRUPTED,
     super::links::SILENT_PORTS,
+    super::canaries::BAD_VERSION,
     super::recovery::REHEARSAL,
     capabilities::ALL_WORKLOADS,
     super::liveness::RANDOM,

@@ -106,6 +106,9 @@ impl Supervisor {
             // The store has a model of its own, which says when an instance has crashed.
             let (attempt, is_store_ready) = self.attempt_of(number);
             let fault = checker.take_server_fault(host.id());
+            if fault.is_some() {
+                self.0.crashes.lock().expect("no panic").insert(server.clone(), Instant::now());
+            }
             if fault == Some(ServerFault::Hang) {
                 self.emit(server, SupervisorEventKind::Unhealthy { why: "the check timed out".into() });
                 sleep(RESTART_DELAY).await;

@@ -85,14 +85,8 @@ pub(crate) fn start(host: &Arc<Host>, checker: &Checker, replica: &Replica) {
 
     let (replica, runner) = (replica.clone(), power_switch(Arc::clone(host), checker.clone()));
     let Some(leadership) = replica.leadership() else { return };
-    let mut published = replica.published();
-    let (publish, states) = watch::channel(Arc::clone(&published.borrow_and_update().state));
+    let states = super::states(&replica);
     tokio::spawn(async move { run_fence_hooks(&replica, states, leadership, runner).await });
-    tokio::spawn(async move {
-        while published.changed().await.is_ok() {
-            publish.send_replace(Arc::clone(&published.borrow_and_update().state));
-        }
-    });
 }
 
 /// Returns the model of a fence hook. The harness switches the host off once the hook's time has passed.

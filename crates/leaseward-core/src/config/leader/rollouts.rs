@@ -24,7 +24,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 type SoakTimers = BTreeMap<SetName, (Revision, Instant)>;
 
 /// Runs until the state is no longer published. Cancel safe.
-pub(crate) async fn run(
+pub async fn run_rollouts(
     propose: impl Propose,
     mut states: watch::Receiver<Arc<State>>,
     mut leadership: watch::Receiver<Option<Term>>,

@@ -160,7 +160,7 @@ impl Owner {
         if let Some(before) = checks.take() {
             before.abort();
         }
-        entry.hang_reported = false;
+        (entry.hang_reported, entry.awaits_check) = (false, false);
         if entry.suspended {
             self.tolerated.send_if_modified(|servers| servers.remove(server));
             return self.emit(server, SupervisorEventKind::Idle { cause: IdleCause::Suspended });
@@ -184,8 +184,8 @@ impl Owner {
         let prober =
             Prober::new(order, entry.spec.clone(), context, entry.init_pid, *pid, Arc::clone(&entry.reloading));
         let (notices, name, run) = (self.notices.clone(), server.clone(), entry.run);
-        let watch =
-            health::watch(plan, prober, async move |notice| drop(notices.send((name.clone(), run, notice)).await));
+        let notify = async move |notice| drop(notices.send((name.clone(), run, notice)).await);
+        let watch = health::watch(plan, prober, Arc::clone(&entry.check_now), notify);
         *checks = Some(self.tasks.spawn(watch));
     }
 
@@ -244,7 +244,9 @@ impl Owner {
             return;
         }
         // The caller that ordered the start gets the error, and decides what follows.
+        let why = failure.describe();
         let refuse = refusal(server, entry, failure);
+        self.remember_failure(server, &why);
         self.tear_down(
             server,
             ExitReport { events: Vec::new(), refuse, manager_state: Some(NodeManagerState::FailedNotRestartable) },
@@ -256,7 +258,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        entry.last_check = Some(check_result);
+        (entry.last_check, entry.awaits_check) = (Some(check_result), false);
         let State::Running { pid, ready, .. } = entry.state else {
             return;
         };
@@ -301,7 +303,8 @@ impl Owner {
         }
     }
 
-    fn emit_untolerated(&self, server: &ServerName, why: Failure) {
+    fn emit_untolerated(&mut self, server: &ServerName, why: Failure) {
+        self.remember_failure(server, &why);
         self.tolerated.send_if_modified(|servers| servers.remove(server));
         self.emit(server, SupervisorEventKind::Unhealthy { why });
     }
@@ -376,6 +379,8 @@ impl Owner {
 
         // The server has failed, so its restart policy decides.
         let last = entry.failure_reason.clone().unwrap_or_else(|| exit.to_string().into());
+        self.remember_failure(server, &last);
+        let Some(entry) = self.entries.get_mut(server) else { return };
         entry.restarted.drain(..).for_each(|caller| drop(caller.send(Err(last.to_string()))));
         let next = match entry.outcome {
             _ if is_paused => Next::GiveUp,

@@ -98,7 +98,7 @@ impl SetTask {
 
         let marker = ReloadMarker::new(&self.dirs);
         let needs_reload =
-            want.spec.reload.is_some() && (marker.before() == Some(live) || self.state.was_reload_interrupted);
+            (marker.before() == Some(live) || self.state.was_reload_interrupted) && self.reloads(want).await;
         let has_drift = !drifts.is_empty() || self.state.live.is_none();
         self.state.rejection.live_problem = drifts.first().map(|first| {
             let files = drifts.len();

@@ -10,10 +10,12 @@ use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
 
 use leaseward_state::Failure;
+use leaseward_state::config::rollout::Watch;
 use leaseward_state::config::{Digest, SetStep};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use super::loading::{Loader, restart_of};
 use super::reload_marker::ReloadMarker;
 use super::{FailedReload, OpenSet, Outcome, SetTask};
 use crate::EncodedManifest;
@@ -24,8 +26,9 @@ use crate::member::backoff::RetryPace;
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{AttemptError, blocking, fetch_now};
-use crate::member::hooks::Run;
-use crate::member::prepare::{Member, PreparedVersion, environment};
+use crate::member::prepare::PreparedVersion;
+use crate::member::servers::Switch;
+use crate::member::trial::Trial;
 use crate::member::{WantedSet, WantedVersion};
 
 impl SetTask {
@@ -81,12 +84,23 @@ impl SetTask {
         opened: &OpenSet,
         switches: bool,
     ) -> Result<(), AttemptError> {
-        let member = self.member(want);
+        let loader = self.loader(want);
         let open_set = opened.clone();
         let marker = ReloadMarker::new(&self.dirs);
-        let running = member.running.clone();
+        let running = loader.member.running.clone();
         let before = self.state.live.map_or(0, |live| live.version);
         let fallback_source = self.fallback_source(want);
+
+        // Find the healthy servers before the switch, because a program may notice the files without a reload.
+        let switch = match switches && goal.number != before {
+            false => Switch::SameVersion,
+            true if want.live == Some(goal) && want.watch != Watch::Never => Switch::NewVersion,
+            true => Switch::WayBack,
+        };
+        let users = self.users(want).await;
+        let reloads = want.spec.reload.is_some() || !users.is_empty();
+        let tried = if switch == Switch::NewVersion { &users[..] } else { &[] };
+        let mut trial = Trial::begin(Arc::clone(&self.servers), tried, &self.state.proven).await;
 
         // Mark a drained reload before it starts, so that the machine stays out if the agent crashes during it.
         let is_drained = self.state.drain_started.is_some() && want.spec.reload.is_some();
@@ -98,7 +112,6 @@ impl SetTask {
         // future cannot separate them.
         let done = blocking(move || {
             let mut disk = open_set.disk.lock().unwrap_or_else(PoisonError::into_inner);
-            let reloads = member.spec.reload.is_some();
 
             // The marker must be durable before the switch, or a crash after the switch would skip the reload.
             let previous = if switches { rollback_target(&disk, &marker) } else { previously_loaded(&disk, &marker) };
@@ -109,8 +122,16 @@ impl SetTask {
                 disk.switch()?;
             }
 
-            let Err(why) = load(&member, &disk, goal.number, before) else {
-                return if reloads { marker.remove().map(|()| Ok(())) } else { Ok(Ok(())) };
+            let (why, has_harmed) = match loader.load(&disk.target(), (goal.number, before), switch) {
+                Ok(concerned) => {
+                    trial.watched.retain(|server| concerned.contains(server));
+                    match confirm(&loader, &trial) {
+                        Ok(()) if reloads => return marker.remove().map(|()| (trial, Ok(()))),
+                        Ok(()) => return Ok((trial, Ok(()))),
+                        Err(why) => (why, true),
+                    }
+                }
+                Err(why) => (why, false),
             };
 
             // The reload failed. The marker stays unless the previous version is loaded again, so that a reload is
@@ -119,11 +140,11 @@ impl SetTask {
             let stays = previous.as_ref().is_none_or(|(live, _)| disk.live() == Some(*live));
             let rollback = previous.filter(|_| !stays);
             if rollback.is_some_and(|rollback| {
-                roll_back(&member, &mut disk, (&open_set.cache, &fallback_source), goal.number, rollback)
+                roll_back(&loader, &mut disk, (&open_set.cache, &fallback_source), goal.number, rollback)
             }) {
                 marker.remove()?;
             }
-            Ok(Err((Error::ReloadFailed { why, stays }, files)))
+            Ok((trial, Err((Error::ReloadFailed { why, stays: stays && !has_harmed }, files, has_harmed))))
         });
         let done = self.with_progress(&running, goal.number, done).await;
 
@@ -132,7 +153,7 @@ impl SetTask {
         }
         match &done {
             // Back off only if the reload is still pending, not after a successful rollback.
-            Ok(Err(_)) if is_drained && ReloadMarker::new(&self.dirs).is_pending() => {
+            Ok((_, Err(_))) if is_drained && ReloadMarker::new(&self.dirs).is_pending() => {
                 self.state.failed_drains.done();
                 // Count the failure now. After a long pause, the backoff would take the action to have held.
                 self.state.failed_drains.undone(Duration::ZERO);
@@ -143,13 +164,25 @@ impl SetTask {
         // After a failure, only the disk knows which version is live.
         let live = opened.with_disk(|disk| Ok(disk.live())).await?;
         self.state.live = live;
-        let Err((error, files)) = done? else { return Ok(()) };
+        let (trial, loaded) = done?;
+        let Err((error, files, has_harmed)) = loaded else {
+            if switch != Switch::SameVersion {
+                (self.state.trial, self.state.proven) = (Some(trial), Vec::new());
+            }
+            return Ok(());
+        };
+        if switch == Switch::NewVersion {
+            self.state.proven = trial.watched;
+            self.end_trial();
+        }
 
         // A version that stays live is reloaded again. One that was rolled back is retried only on request.
         if let Error::ReloadFailed { why, stays: false } = &error {
             let (terms, reload) = (self.terms.clone(), want.spec.reload.clone());
-            let files = files.filter(|_| self.inputs.follows(goal));
-            self.state.refused = Some(FailedReload { version: goal, terms, reload, files, why: why.clone() });
+            // A server's failure changes the inputs of templates, which must not cause another try.
+            let files = files.filter(|_| self.inputs.follows(goal) && !has_harmed);
+            self.state.refused =
+                Some(FailedReload { version: goal, terms, reload, files, why: why.clone(), has_harmed });
         }
         self.state.settled = None;
         self.finish(opened, None).await;
@@ -180,7 +213,7 @@ impl SetTask {
         goal: WantedVersion,
         opened: &OpenSet,
     ) -> Result<Outcome, AttemptError> {
-        if want.spec.reload.is_some() && ReloadMarker::new(&self.dirs).is_pending() {
+        if ReloadMarker::new(&self.dirs).is_pending() && self.reloads(want).await {
             tracing::info!(set = %self.set, version = goal.number,
                 "the last reload did not complete; running it again");
             if self.drains(want) && !self.drain_for(goal, want).await {
@@ -196,14 +229,12 @@ impl SetTask {
     }
 }
 
-/// Runs the set's reload.
-fn load(member: &Member, disk: &Disk, version: u64, before: u64) -> Result<(), Failure> {
-    let Some(hook) = &member.spec.reload else { return Ok(()) };
-    let target = disk.target();
-    let (environment, is_secret) = (environment(&member.set, version, before), member.spec.key.is_some());
-    let _running = member.running.begin(SetStep::Reload, hook);
-    Run { hook, environment, target: &target, tree: &target, state_dir: &member.state_dir, is_secret }
-        .reload(&*member.servers)
+/// Waits until the reloaded servers have passed or failed the start of their trial. Blocks.
+fn confirm(loader: &Loader, trial: &Trial) -> Result<(), Failure> {
+    let Some(first) = trial.watched.first() else { return Ok(()) };
+    let hook = loader.member.spec.reload.clone().unwrap_or_else(|| restart_of(first));
+    let _running = loader.member.running.begin(SetStep::Reload, &hook);
+    Handle::current().block_on(trial.confirm())
 }
 
 /// Returns the rollback target for a switch. After an incomplete switch, prefers the version in the marker, because the
@@ -242,7 +273,7 @@ pub(super) fn stage_again(
 /// Rolls back to the previous version and reloads it. Returns whether that succeeded. A failure is only logged, because
 /// the report gives the reason for the rollback.
 fn roll_back(
-    member: &Member,
+    loader: &Loader,
     disk: &mut Disk,
     (cache, fallback_source): (&Cache, &dyn Fn(Digest) -> Result<ChunkBytes>),
     failed: u64,
@@ -253,8 +284,9 @@ fn roll_back(
         .and_then(|()| disk.switch())
         .map_err(|error| Failure::from(error.to_string()));
     disk.set_rolling_back(false);
-    match rollback.and_then(|_| load(member, disk, before.version, failed)) {
-        Ok(()) => {
+    let member = &loader.member;
+    match rollback.and_then(|_| loader.load(&disk.target(), (before.version, failed), Switch::WayBack)) {
+        Ok(_) => {
             tracing::warn!(set = %member.set, version = failed, back_to = before.version, "reload failed; rolled back");
             true
         }

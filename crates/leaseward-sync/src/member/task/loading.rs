@@ -1,0 +1,97 @@
+//! Makes programs load the files after a switch: by the set's reload, and by a restart of each server whose `env_file`
+//! has changed.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use leaseward_state::config::SetStep;
+use leaseward_state::server::Hook;
+use leaseward_state::{Failure, ServerName};
+use tokio::runtime::Handle;
+
+use super::SetTask;
+use crate::member::WantedSet;
+use crate::member::hooks::Run;
+use crate::member::prepare::{Member, environment};
+use crate::member::servers::{ServerReload, Switch};
+
+/// What a blocking job needs to load a set's files.
+pub(super) struct Loader {
+    pub(super) member: Member,
+    is_superseded: Arc<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl SetTask {
+    pub(super) fn loader(&self, want: &WantedSet) -> Loader {
+        let (wanted, set, live) = (self.wanted.clone(), self.set.clone(), want.live);
+        let is_superseded = Arc::new(move || wanted.borrow().get(&set).is_none_or(|now| now.live != live));
+        Loader { member: self.member(want), is_superseded }
+    }
+
+    /// Returns the servers that a switch may reload or restart.
+    pub(super) async fn users(&self, want: &WantedSet) -> Vec<ServerName> {
+        let mut users = self.servers.with_env_file_in(&self.dirs.target).await;
+        let named = want.spec.reload.as_ref().and_then(|hook| hook.server.clone());
+        users.extend(named.filter(|named| !users.contains(named)));
+        users
+    }
+
+    /// Returns whether a switch needs anything but the files.
+    pub(super) async fn reloads(&self, want: &WantedSet) -> bool {
+        want.spec.reload.is_some() || !self.users(want).await.is_empty()
+    }
+}
+
+impl Loader {
+    /// Loads the files at `target`, and returns the servers that they concern. Blocks.
+    pub(super) fn load(
+        &self,
+        target: &Path,
+        (version, before): (u64, u64),
+        switch: Switch,
+    ) -> Result<Vec<ServerName>, Failure> {
+        let Member { set, spec, servers, running, state_dir, .. } = &self.member;
+        let runtime = Handle::current();
+        // Ask after the switch, because a server may have started just before it.
+        let with_env_file = runtime.block_on(servers.with_env_file_in(target));
+        let request = |server: &ServerName| ServerReload {
+            server: server.clone(),
+            hook: None,
+            has_env_file: with_env_file.contains(server),
+            environment: std::collections::BTreeMap::new(),
+            switch,
+            is_superseded: Arc::clone(&self.is_superseded),
+        };
+
+        // The hook comes first, because it may prepare what a restarted server needs.
+        let mut concerned = Vec::new();
+        if let Some(hook) = &spec.reload {
+            let (environment, is_secret) = (environment(set, version, before), spec.key.is_some());
+            let run = Run { hook, environment, target, tree: target, state_dir, is_secret };
+            let _running = running.begin(SetStep::Reload, hook);
+            match &hook.server {
+                Some(server) => run.reload_server(&**servers, request(server))?,
+                None => run.run_to_end()?,
+            }
+            concerned.extend(hook.server.clone());
+        }
+
+        for server in &with_env_file {
+            if concerned.contains(server) {
+                continue;
+            }
+            let restart = restart_of(server);
+            let _running = running.begin(SetStep::Reload, &restart);
+            let reloaded = runtime.block_on(servers.reload(request(server)));
+            if reloaded.map_err(|why| why.without_output().context(&restart))? {
+                concerned.push(server.clone());
+            }
+        }
+        Ok(concerned)
+    }
+}
+
+/// Returns the hook that reports show for a server that is restarted for its `env_file`.
+pub(super) fn restart_of(server: &ServerName) -> Hook {
+    Hook { server: Some(server.clone()), restart: true, ..Hook::new(Vec::new(), 0) }
+}
