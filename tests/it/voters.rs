@@ -76,7 +76,9 @@ async fn only_vote_of_a_pair_leaves_a_host_that_is_drained_or_shut_down() {
     site.kill("n1");
     site.works(&on("n2", "kv put drained n1"));
     site.works(&on("n2", "machine resume n1"));
-    site.fails(&on("n2", "machine drain n2 -m patch"), "node n2 keeps the cluster's only vote: node n1 is unreachable");
+    for drain in ["machine drain n2 -m patch --dry-run", "machine drain n2 -m patch"] {
+        site.fails(&on("n2", drain), "node n2 keeps the cluster's only vote: node n1 is unreachable");
+    }
 
     let mut wait = Wait::start();
     loop {

@@ -456,6 +456,14 @@ pub(crate) fn not_found_as_none<T>(response: Result<T, Diagnostic>) -> Result<Op
     }
 }
 
+/// Turns the refusal of a parameter into `None`. A node of 0.1.2 lacks those that ask for an outcome.
+pub(crate) fn unknown_key_as_none<T>(response: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
+    match response {
+        Err(error) if error.code == Code::UnknownKey => Ok(None),
+        response => response.map(Some),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use leaseward_http::model::Reason;

@@ -2,6 +2,7 @@
 
 pub(crate) mod diagnostic;
 pub(crate) mod escape;
+pub(crate) mod outcome;
 pub(crate) mod password;
 pub(crate) mod prediction;
 pub(crate) mod printer;

@@ -2,6 +2,7 @@
 //!
 //! [`serve`] and [`serve_local`] run an [`Api`] on a TCP port and on a UNIX socket. [`model`] has the request and
 //! response types, and [`document`] returns the OpenAPI document. [`desired`] reads and validates spec files.
+//! [`outcome`] decides whether an action has succeeded.
 //!
 //! Keys, timers, services, servers and config each have a folder; `capabilities.rs` describes its layout. `model`,
 //! `view` and `routes` hold what belongs to the cluster itself, such as leases, machines and nodes.
@@ -37,6 +38,7 @@ mod metrics;
 pub mod model;
 mod notify;
 mod openapi;
+pub mod outcome;
 mod page;
 pub mod problem;
 mod response;
@@ -48,7 +50,6 @@ mod timer;
 mod view;
 
 pub use api::Api;
-pub use config::explain::needs_takeover;
 pub use content::{Backup, Base, Content, ContentError, Ready};
 pub use extract::can_be_tried;
 pub use kv::import::BATCH_LEASES_MAX;

@@ -5,6 +5,9 @@ use std::time::Duration;
 /// How long a node waits for a reading of the leader's clock. The leader has just confirmed a read.
 pub(crate) const LEADER_CLOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a server must stay up before the operation that started it is done. A wrong command or config ends sooner.
+pub const STABLE_FOR: Duration = Duration::from_secs(3);
+
 /// How long a move waits for the machines' first checks. Half of the command line's default timeout.
 pub(crate) const FIRST_CHECK_WAIT: Duration = Duration::from_secs(5);
 

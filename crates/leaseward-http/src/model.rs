@@ -20,6 +20,7 @@ mod leasing;
 pub(crate) mod machine;
 pub mod number;
 mod operation;
+mod outcome;
 pub(crate) mod policy;
 pub(crate) mod policy_file;
 pub(crate) mod problem;
@@ -43,6 +44,7 @@ pub use lease::{
 pub use leasing::{DatabaseProblem, Leasing, NodeStats, StatusReport};
 pub use machine::{ActiveCordon, ConfirmDead, Cordon, DrainMachine, LabelMachine, LabelReport, Machine, MachineList};
 pub use operation::{Operation, OperationList, OperationPhase, OperationStep, OperationWait};
+pub use outcome::ActionOutcome;
 pub use policy::{BeginPause, KeyPolicy, LeasePolicy, Pause, Policy};
 pub use policy_file::PolicyFile;
 pub use problem::{Problem, ProblemBody, Reason};

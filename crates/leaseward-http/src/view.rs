@@ -112,5 +112,6 @@ pub(crate) fn machine(state: &State, name: &MachineName, machine: &Machine) -> m
         version: machine.modified.0,
         created: machine.created.into(),
         modified: machine.modified.into(),
+        outcome: None,
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::local::CheckInputs;
+use super::steady::StableFor;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -73,6 +74,8 @@ pub(crate) enum MachineCommand {
         /// machine stays cordoned. Default: derived from the timeouts of its servers, services and timer runs.
         #[arg(long, value_name = "DURATION", value_parser = crate::value::duration)]
         deadline: Option<Duration>,
+        #[command(flatten)]
+        steady: StableFor,
     },
     /// Mark a machine as unreliable, so that it gets new servers only as a last resort.
     #[command(after_help = "Examples:\n  \

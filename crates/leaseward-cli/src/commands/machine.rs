@@ -10,6 +10,7 @@ use crate::api::route::Route;
 use crate::args::{CordonArguments, MachineCommand};
 use crate::commands::doctor;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::outcome::report;
 use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::server::operation;
 use crate::session::Session;
@@ -70,17 +71,24 @@ pub(crate) async fn run(session: &Session, command: MachineCommand) -> Result<()
         MachineCommand::Label { name, set, remove, reset } => label::run(session, &name, &set, remove, reset).await,
         MachineCommand::Cordon(arguments) => cordon(session, arguments, false).await,
         MachineCommand::Quarantine(arguments) => cordon(session, arguments, true).await,
-        MachineCommand::Drain { cordon: CordonArguments { name, message, lasting }, deadline } => {
+        MachineCommand::Drain { cordon: CordonArguments { name, message, lasting }, deadline, steady } => {
             let session = &session.extended(async { deadline.unwrap_or_default() }).await;
             let (lasting, deadline) = (lasting.map(Into::into), deadline.map(Into::into));
             let request = DrainMachine { reason: message, lasting, deadline, quarantine: false };
             let prompt = format!("This moves every server off {name}, one at a time. Each move interrupts service.");
-            operation::confirm_and_start(session, Route::machine(&name)?.then("drain"), Some(&request), &prompt).await
+            operation::confirm_and_start(
+                session,
+                Route::machine(&name)?.then("drain"),
+                Some(&request),
+                &prompt,
+                steady.stable_for,
+            )
+            .await
         }
         MachineCommand::Resume { name } => {
-            let _: Value = api.call(Method::POST, Route::machine(&name)?.then("resume"), None::<&()>).await?;
-            note!("✓ {name} accepts servers again");
-            Ok(())
+            let mut machine: Machine =
+                api.call(Method::POST, Route::machine(&name)?.then("resume"), None::<&()>).await?;
+            report(machine.outcome.take().unwrap_or_else(|| leaseward_http::outcome::resume(&machine)))
         }
         MachineCommand::ConfirmDead { name, confirm } => {
             let route = Route::machine(&name)?.then("confirm-dead");

@@ -3,6 +3,7 @@
 //! Invariants: a wait never succeeds for a version that was rolled back, and a condition that can no longer be met
 //! fails immediately.
 
+use leaseward_http::limits::STABLE_FOR;
 use leaseward_http::model::{
     ClusterStatus, Health, Lease, LeaseState, Server, ServerPhase, Service, ServicePhase, Timer,
 };
@@ -58,7 +59,7 @@ pub(crate) fn parse(condition: &str) -> Result<Condition<'_>, Diagnostic> {
 
 pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagnostic> {
     let (route, object, kind, state) = match parse(condition)? {
-        Condition::Operation(id) => return operation::follow(session, id).await,
+        Condition::Operation(id) => return operation::follow(session, id, STABLE_FOR).await,
         Condition::Synced { name, version } => {
             return match session.until(condition, || synced::is_synced(session, name, version)).await {
                 Err(timeout) if timeout.code == Code::TimedOut => {

@@ -144,8 +144,27 @@ pub(super) fn warn_if_in_replaced_tree(file: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
-    use crate::config::synced::tests::set;
+
+    /// Returns a set whose versions have these contents, starting at v1. The `bad` versions were rolled back.
+    fn set(contents: &[&str], bad: &[u64]) -> (ConfigSet, Vec<ConfigVersion>) {
+        let version = |(i, content): (usize, &&str)| {
+            json!({
+                "set": "app", "version": i + 1, "parent": i, "manifest": content, "files": 1, "bytes": 1,
+                "author": "ann", "message": "m", "at": "2026-01-01T00:00:00Z", "revision": "7",
+            })
+        };
+        let versions: Vec<Value> = contents.iter().enumerate().map(version).rev().collect();
+        let bad: Vec<Value> = bad.iter().map(|bad| json!({ "version": bad, "why": "m1 refused it" })).collect();
+        let set = json!({
+            "name": "app", "version": contents.len(), "newest": versions.first(), "versions_kept": contents.len(),
+            "in_sync": 0, "members": 0, "policy": {}, "policy_version": 0, "taken_back": bad, "created": "1",
+            "modified": "7",
+        });
+        (serde_json::from_value(set).unwrap(), serde_json::from_value(versions.into()).unwrap())
+    }
 
     #[test]
     fn directory_is_stale_unless_it_has_seen_the_newest_content() {

@@ -106,6 +106,8 @@ pub(crate) enum ServerCommand {
         /// Do not move the server back if it fails to start.
         #[arg(long)]
         no_rollback: bool,
+        #[command(flatten)]
+        steady: StableFor,
     },
     /// Move a server to the first eligible machine in its `candidates` list.
     #[command(
@@ -114,6 +116,8 @@ pub(crate) enum ServerCommand {
     Failback {
         /// Name of the server.
         name: String,
+        #[command(flatten)]
+        steady: StableFor,
     },
     /// Turn off automatic restarts and moves of a server.
     #[command(after_help = "Examples:\n  \

@@ -29,7 +29,6 @@ use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::ServerCommand;
 use crate::args::logs::LogFlags;
-use crate::args::steady::StableFor;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{
     Output, column, field, line, note, {self},
@@ -75,16 +74,16 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
         ServerCommand::Diff { file } => diff(session, &file).await,
         ServerCommand::History { name } => history(session, &name).await,
         ServerCommand::Start { name, steady } => {
-            let started = operation::start(session, action_route(&name, "start")?, NO_BODY).await;
-            wait_until_stable(session, name, started, steady).await
+            let started = operation::start(session, action_route(&name, "start")?, NO_BODY, steady.stable_for).await;
+            with_log_tail(session, &name, started).await
         }
         ServerCommand::Stop { name } => {
             let prompt = format!("This stops {name} until you start it again.");
-            operation::confirm_and_start(session, action_route(&name, "stop")?, NO_BODY, &prompt).await
+            operation::confirm_and_start(session, action_route(&name, "stop")?, NO_BODY, &prompt, Duration::ZERO).await
         }
         ServerCommand::Kill { name } => {
             let prompt = format!("This kills {name} without a clean shutdown. It stays stopped until you start it.");
-            operation::confirm_and_start(session, action_route(&name, "kill")?, NO_BODY, &prompt).await
+            operation::confirm_and_start(session, action_route(&name, "kill")?, NO_BODY, &prompt, Duration::ZERO).await
         }
         ServerCommand::Exec { name, command } => actions::exec(session, &name, command).await,
         ServerCommand::Reload { name } => actions::reload(session, &name).await,
@@ -98,18 +97,25 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
         }
         ServerCommand::Restart { name, steady } => {
             let prompt = format!("This restarts {name} and interrupts its service.");
-            let started =
-                operation::confirm_and_start(session, action_route(&name, "restart")?, NO_BODY, &prompt).await;
-            wait_until_stable(session, name, started, steady).await
+            let started = operation::confirm_and_start(
+                session,
+                action_route(&name, "restart")?,
+                NO_BODY,
+                &prompt,
+                steady.stable_for,
+            )
+            .await;
+            with_log_tail(session, &name, started).await
         }
-        ServerCommand::Move { name, to: machine, no_rollback } => {
+        ServerCommand::Move { name, to: machine, no_rollback, steady } => {
             let route = action_route(&name, "move")?.with("to", &machine).with("rollback", !no_rollback);
             let prompt = format!("This moves {name} to {machine} and interrupts its service.");
-            operation::confirm_and_start(session, route, NO_BODY, &prompt).await
+            operation::confirm_and_start(session, route, NO_BODY, &prompt, steady.stable_for).await
         }
-        ServerCommand::Failback { name } => {
+        ServerCommand::Failback { name, steady } => {
             let prompt = format!("This moves {name} to its first candidate machine and interrupts its service.");
-            operation::confirm_and_start(session, action_route(&name, "failback")?, NO_BODY, &prompt).await
+            operation::confirm_and_start(session, action_route(&name, "failback")?, NO_BODY, &prompt, steady.stable_for)
+                .await
         }
         ServerCommand::Pause { name, message, lasting } => {
             let request = BeginPause { reason: message, lasting: lasting.map(Into::into) };
@@ -138,17 +144,10 @@ fn action_route(name: &str, verb: &str) -> Result<Route, Diagnostic> {
     Ok(Route::server(name)?.then(verb))
 }
 
-/// Succeeds if a server has started, and stays up.
-async fn wait_until_stable(
-    session: &Session,
-    name: String,
-    started: Result<(), Diagnostic>,
-    steady: StableFor,
-) -> Result<(), Diagnostic> {
-    match started {
-        Ok(()) => wait_until_steady(session, &Workload::from_servers([name]), steady.stable_for).await,
-        Err(error) => Err(print_log_tail(session, &name, error).await),
-    }
+/// Prints the end of a server's log if its start has failed.
+async fn with_log_tail(session: &Session, name: &str, started: Result<(), Diagnostic>) -> Result<(), Diagnostic> {
+    let Err(error) = started else { return Ok(()) };
+    Err(print_log_tail(session, name, error).await)
 }
 
 async fn logs(session: &Session, name: &str, flags: &LogFlags) -> Result<(), Diagnostic> {

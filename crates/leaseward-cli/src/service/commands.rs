@@ -5,16 +5,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward_http::model::toml_file::misplaced_keys;
-use leaseward_http::model::{EventList, ReplicaPhase, Service, ServiceFile, ServiceList, ServicePhase};
-use leaseward_state::Code;
+use leaseward_http::model::{
+    ActionOutcome, EventList, OperationPhase, ReplicaPhase, Service, ServiceFailure, ServiceFile, ServiceList,
+    ServicePhase,
+};
+use leaseward_http::outcome::service::{defined, moved};
 use reqwest::Method;
 use serde_json::Value;
 
 use super::output::{columns, print_service};
-use crate::api::not_found_as_none;
 use crate::api::route::Route;
+use crate::api::{not_found_as_none, unknown_key_as_none};
 use crate::args::ServiceCommand;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::outcome::report;
 use crate::output::printer::{self, column, field, note, wide};
 use crate::session::Session;
 
@@ -129,37 +133,48 @@ pub(crate) async fn wait_until_active(
     let session = &session.extended(async { time }).await;
     let name = service.name.clone();
 
-    let mut reported = before.map(|before| before.failures.clone()).unwrap_or_default();
-    let is_settled = async || {
-        service = get(session, &name).await?;
-        let mut has_failed = false;
+    let earlier = before.map_or(&[][..], |before| &before.failures);
+    let (mut reported, mut ended) = (earlier.to_vec(), None);
+    let has_ended = async || {
+        let outcome;
+        (service, outcome) = with_outcome(session, &name, target, earlier).await?;
         for failure in service.failures.iter().filter(|failure| !reported.contains(failure)) {
             note!("warning: {name} on {}: {}", failure.server, failure.why);
-            has_failed |= target.map_or(failure.count > 1, |target| target == failure.server);
         }
         reported.clone_from(&service.failures);
-        Ok(has_failed || matches!(service.phase, ServicePhase::Active | ServicePhase::Inactive))
+        ended = Some(outcome).filter(ActionOutcome::has_ended);
+        Ok(ended.is_some())
     };
-    session.until(&format!("{name} to be active"), is_settled).await.map_err(|error| with_history(error, &name))?;
+    session.until(&format!("{name} to be active"), has_ended).await.map_err(|error| with_history(error, &name))?;
 
-    for replica in service.replicas.iter().filter(|replica| replica.phase == ReplicaPhase::Failing) {
-        note!("warning: {name} on {}: {}", replica.server, replica.status);
+    match ended {
+        Some(ActionOutcome { phase: OperationPhase::Done, sentence, .. })
+            if service.phase == ServicePhase::Inactive =>
+        {
+            note!("warning: {sentence}");
+            Ok(())
+        }
+        ended => ended.map_or(Ok(()), report),
     }
-    let is_failing = service.replicas.iter().any(|replica| replica.phase == ReplicaPhase::Failing);
-    match service.phase {
-        ServicePhase::Active if target.is_none() || target == service.server.as_deref() => {
-            note!("✓ {name} is {}", service.status);
-        }
-        ServicePhase::Inactive if target.is_none() && service.failures.is_empty() && !is_failing => {
-            note!("warning: {name} is inactive: {}", service.status);
-        }
-        _ => {
-            let message = format!("{name} was not activated on {}", target.unwrap_or("any candidate"));
-            let error = Diagnostic::new(Code::ServiceFailed, format!("{message}; its status: {}", service.status));
-            return Err(with_history(error.exit(1), &name));
-        }
+}
+
+/// Returns a service, with the outcome of its move to `target`, or else of its new spec.
+async fn with_outcome(
+    session: &Session,
+    name: &str,
+    target: Option<&str>,
+    earlier: &[ServiceFailure],
+) -> Result<(Service, ActionOutcome), Diagnostic> {
+    if let Some(to) = target
+        && let Some(mut service) =
+            unknown_key_as_none(session.api.get::<Service>(Route::service(name)?.with("moved_to", to)).await)?
+        && let Some(outcome) = service.outcome.take()
+    {
+        return Ok((service, outcome));
     }
-    Ok(())
+    let service = get(session, name).await?;
+    let outcome = target.map_or_else(|| defined(&service, earlier), |to| moved(&service, to));
+    Ok((service, outcome))
 }
 
 pub(crate) fn cycle_time(service: &Service) -> Duration {

@@ -6,8 +6,10 @@ use std::time::Duration;
 use leaseward::timer::{Calendar, Schedule, TimerSpec};
 use leaseward_core::internal::check_zone;
 use leaseward_http::model::toml_file::misplaced_keys;
-use leaseward_http::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerFile, TimerHistory, TimerList};
-use leaseward_http::{crontab_warnings, timer_warnings};
+use leaseward_http::model::{
+    ActionOutcome, RequestedRun, StoppedRun, Timer, TimerAttempt, TimerFile, TimerHistory, TimerList,
+};
+use leaseward_http::{crontab_warnings, outcome, timer_warnings};
 use leaseward_machine::timer_logs;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::{Code, Refusal, TimerName, UnixMillis};
@@ -15,10 +17,11 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::output::{columns, history_columns, is_table, show, show_next};
-use crate::api::not_found_as_none;
 use crate::api::route::Route;
+use crate::api::{not_found_as_none, unknown_key_as_none};
 use crate::args::TimerCommand;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::outcome::report;
 use crate::output::printer::{self, Output, line, note, progress};
 use crate::session::{RefreshMode, Session};
 use crate::{logs, spec_file, spec_machines};
@@ -180,48 +183,46 @@ async fn run_now(session: &Session, name: &str) -> Result<(), Diagnostic> {
     }
 
     let extra = timer.spec.into_spec().ok().filter(|_| timer.workers > 0).map(|spec| run_time(&spec));
-    let mut ended = None;
-    let has_ended = async || {
-        let timer = get(session, name).await?;
-        if timer.requested.as_ref() == Some(id) || is_running(&timer, id) {
-            return Ok(false);
-        }
-        ended = last_attempt(session, name, id).await?;
-        Ok(ended.as_ref().is_none_or(|last| !last.retried))
-    };
     let extended = session.extended(async { extra.unwrap_or_default() }).await;
-    extended.until(&format!("{id} to end; it is not cancelled"), has_ended).await?;
+    let description = format!("{id} to end; it is not cancelled");
+    let (outcome, history) = await_outcome(&extended, name, id, ("run", outcome::timer::run), &description).await?;
 
-    let Some(last) = ended else {
-        let message = format!("{id} was cancelled before it started, or is no longer in the history");
-        return Err(Diagnostic::new(Code::TimerRunFailed, message)
-            .hint(format!("leaseward timer history {name}"))
-            .exit(1));
+    match outcome::timer::last_attempt(&history, id) {
+        Some(last) if is_table(session) => {
+            last.output.iter().flat_map(|output| output.lines()).for_each(printer::content_line);
+        }
+        Some(last) => printer::object(&session.output, last, &[])?,
+        None => {}
+    }
+    report(outcome)
+}
+
+/// The parameter that asks for an outcome, and the function that decides it for a node of 0.1.2.
+type Question = (&'static str, fn(&Timer, &[TimerAttempt], &str) -> ActionOutcome);
+
+/// Waits for the outcome of an action on the run `id`, and returns it with the timer's history.
+async fn await_outcome(
+    session: &Session,
+    name: &str,
+    id: &str,
+    (parameter, decide): Question,
+    description: &str,
+) -> Result<(ActionOutcome, Vec<TimerAttempt>), Diagnostic> {
+    let (route, mut ended) = (Route::timer(name)?.then("history"), None);
+    let has_ended = async || {
+        let (outcome, items) = match unknown_key_as_none(session.api.get(route.clone().with(parameter, id)).await)? {
+            Some(TimerHistory { items, outcome: Some(outcome) }) => (outcome, items),
+            _ => {
+                let timer = get(session, name).await?;
+                let TimerHistory { items, .. } = session.api.get(&route).await?;
+                (decide(&timer, &items, id), items)
+            }
+        };
+        ended = outcome.has_ended().then_some((outcome, items));
+        Ok(ended.is_some())
     };
-
-    if is_table(session) {
-        last.output.iter().flat_map(|output| output.lines()).for_each(printer::content_line);
-    } else {
-        printer::object(&session.output, &last, &[])?;
-    }
-
-    let exit = last.exit_code.map(|code| format!(" with exit code {code}")).unwrap_or_default();
-    let summary = format!("{id} {} on {}{exit}", last.result, last.worker.unwrap_or_default());
-    if last.result != "succeeded" {
-        let hint = format!("leaseward timer history {name} -o wide      show all attempts");
-        return Err(Diagnostic::new(Code::TimerRunFailed, summary).hint(hint).exit(1));
-    }
-    note!("✓ {summary}");
-    Ok(())
-}
-
-fn is_running(timer: &Timer, id: &str) -> bool {
-    timer.running.as_ref().is_some_and(|attempt| attempt.run_id == id)
-}
-
-async fn last_attempt(session: &Session, name: &str, id: &str) -> Result<Option<TimerAttempt>, Diagnostic> {
-    let history: TimerHistory = session.api.get(Route::timer(name)?.then("history")).await?;
-    Ok(history.items.into_iter().rfind(|entry| entry.run_id == id))
+    session.until(description, has_ended).await?;
+    Ok(ended.expect("the wait ends only with an outcome"))
 }
 
 async fn stop(session: &Session, name: &str, run: Option<&str>) -> Result<(), Diagnostic> {
@@ -240,22 +241,14 @@ async fn stop(session: &Session, name: &str, run: Option<&str>) -> Result<(), Di
 }
 
 async fn await_stop(session: &Session, name: &str, id: &str) -> Result<(), Diagnostic> {
-    let mut timer = get(session, name).await?;
-    let grace_ms = timer.spec.clone().into_spec().map_or(0, |spec| spec.stop_grace_ms);
-    let has_ended = async || {
-        timer = get(session, name).await?;
-        Ok(!is_running(&timer, id))
-    };
+    let grace_ms = get(session, name).await?.spec.into_spec().map_or(0, |spec| spec.stop_grace_ms);
     let extended = session.extended(async { Duration::from_millis(grace_ms) }).await;
     let hint = format!("leaseward lease revoke timer/{name}      kill it, also on a worker of an earlier release");
-    let waited = extended.until(&format!("{id} to stop"), has_ended).await;
-    waited.map_err(|error| if error.code == Code::TimedOut { error.hint(hint) } else { error })?;
-    match last_attempt(session, name, id).await?.map(|last| last.result).as_deref() {
-        None => note!("✓ {id} cancelled before it started"),
-        Some("stopped") => note!("✓ {id} stopped"),
-        Some("lost") => note!("✓ {id} will not be retried; its last attempt is lost, and may run until it is fenced"),
-        Some(result) => note!("✓ {id} will not be retried; its last attempt had already ended: {result}"),
-    }
+    let waited = await_outcome(&extended, name, id, ("stopped", outcome::timer::stop), &format!("{id} to stop")).await;
+    let (outcome, _) = waited.map_err(|error| if error.code == Code::TimedOut { error.hint(hint) } else { error })?;
+    report(outcome)?;
+
+    let timer = get(session, name).await?;
     if let Some(next) = timer.running.map(|attempt| attempt.run_id).or(timer.requested) {
         note!("{next} was waiting, and runs next");
     }

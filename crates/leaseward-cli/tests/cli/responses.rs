@@ -316,3 +316,48 @@ fn token_is_not_sent_to_a_server_that_is_not_leaseward() {
     let is_probe = |request: &String| ["GET /livez", "GET /v1/"].contains(&request.as_str());
     assert!(!fake.requests().is_empty() && fake.requests().iter().all(is_probe), "{:?}", fake.requests());
 }
+
+/// A node of 0.1.2, which serves no outcome. Each action on it has gone wrong.
+fn previous_release() -> Fake {
+    Fake::start(|_, path| match strip_query(path) {
+        _ if ["stable_for=", "version=", "run="].iter().any(|key| path.contains(key)) => {
+            refusal(422, "LW0103", "unknown key")
+        }
+        "/v1/operations/57" | "/v1/servers/pay/move" => {
+            ok(&json!({ "id": "57", "verb": "move", "subject": "server/pay", "to": "m2", "phase": "done",
+                "sentence": "pay runs on m2", "steps": [], "asked": "2026-01-01T00:00:00Z" }))
+        }
+        "/v1/servers" => ok(&json!({ "revision": "7", "items": [server("old", 41)] })),
+        "/v1/servers/pay" => {
+            let mut elsewhere = server("old", 41);
+            elsewhere["machine"] = json!("m3");
+            ok(&elsewhere)
+        }
+        "/v1/configs/app" => ok(&set("app", 4)),
+        "/v1/configs/app/rollback" => ok(&version("app", 4)),
+        "/v1/configs/app/members" => {
+            let member = json!({ "machine": "m1", "connected": true, "applied": 3, "phase": "rejected", "version": 4 });
+            ok(&json!({ "revision": "7", "version": 4, "items": [member] }))
+        }
+        "/v1/timers/job" => ok(&json!({ "name": "job", "version": 1, "spec": { "every": "1h" }, "state": "scheduled",
+            "paused": false, "workers": 1, "next_runs": [] })),
+        "/v1/timers/job/run" => ok(&json!({ "run_id": "job@manual-7" })),
+        "/v1/timers/job/history" => {
+            ok(&json!({ "items": [{ "run_id": "job@manual-7", "result": "failed", "retried": false }] }))
+        }
+        _ => ok(&json!({ "revision": "7", "compacted": "0", "items": [] })),
+    })
+}
+
+#[test]
+fn node_of_the_previous_release_causes_no_false_success() {
+    for (line, expected) in [
+        ("server move pay --to m2 --stable-for 10ms", "LW0301: pay runs on m3 instead of m2"),
+        ("config rollback app --to 1", "LW0817: app v4 is published, but 1 member rejected it"),
+        ("timer run job", "job@manual-7 failed"),
+    ] {
+        let arguments: Vec<_> = line.split(' ').chain(["--yes", "--timeout=60s"]).collect();
+        let output = run_and_wait(&previous_release(), &arguments);
+        assert!(output.status.code() == Some(1) && stderr(&output).contains(expected), "{line}: {}", stderr(&output));
+    }
+}

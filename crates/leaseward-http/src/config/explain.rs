@@ -110,7 +110,7 @@ pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
 
 /// Returns whether a member has no version, because its directory holds other files. A retry does not help then.
 #[must_use]
-pub fn needs_takeover(member: &MemberSync) -> bool {
+pub(crate) fn needs_takeover(member: &MemberSync) -> bool {
     let rejection = member.why.as_deref().filter(|_| member.phase == SyncPhase::Rejected && member.applied == 0);
     rejection.is_some_and(|why| Failure::from(why).has_code(Code::ForeignTarget))
 }

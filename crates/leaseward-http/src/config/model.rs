@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use self::rollout::{PinView, RolloutView};
 use super::spec::SetPolicy;
-use crate::model::{Duration, StringU64, Time};
+use crate::model::{ActionOutcome, Duration, StringU64, Time};
 
 /// A config set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -339,6 +339,9 @@ pub struct MemberSyncList {
     /// Programs that watch files of the set, sorted by session. Only on the first page.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub programs: Vec<ProgramSync>,
+    /// With the parameter `version`, the outcome of publishing it. Only on the first page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<ActionOutcome>,
     /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }

@@ -6,6 +6,7 @@ mod changes;
 pub(crate) mod directory;
 mod inputs;
 pub(crate) mod member_files;
+mod members;
 mod patches;
 pub(crate) mod policy;
 pub(crate) mod publish;
@@ -28,7 +29,7 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::model::{ConfigSet, ConfigSetList, ConfigVersionList, ManifestListing, MemberSyncList, entries};
+use super::model::{ConfigSet, ConfigSetList, ConfigVersionList, ManifestListing, entries};
 use super::view;
 use crate::access::reader::Reader;
 use crate::api::Api;
@@ -45,7 +46,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(versions))
         .routes(routes!(version))
         .routes(routes!(file))
-        .routes(routes!(members))
+        .merge(members::routes())
         .merge(directory::routes())
         .merge(member_files::routes())
         .merge(publish::routes())
@@ -235,34 +236,6 @@ async fn file(
 async fn chunk_of(api: &Api, chunk: Chunk) -> io::Result<Piece> {
     let found = Arc::clone(&api.content).get(chunk.digest).await.map_err(io::Error::other)?;
     found.map(Piece::from).ok_or_else(|| io::Error::other(format!("blob {} is missing", chunk.digest)))
-}
-
-/// Lists the sync status of each member of a set.
-#[utoipa::path(
-    get, path = "/v1/configs/{set}/members", params(("set" = String, Path), ListParams),
-    responses((status = 200, body = MemberSyncList))
-)]
-async fn members(
-    State(api): State<Api>,
-    fresh: Freshness,
-    Path(set): Path<String>,
-    Params(params): Params<ListParams>,
-) -> Result<AtRevision<Json<MemberSyncList>>, Fault> {
-    let set: SetName = name(&set)?;
-    let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
-    let found = page.state.set(&set).ok_or_else(|| not_found("config", &set))?;
-    let (head, rollout) = (found.head, view::set(&page.state, &set, found).rollout);
-    let all = page.state.members_of(&set, found).filter(|(name, _)| name.as_str().starts_with(&params.prefix));
-    let programs = match params.page {
-        None => page.state.programs_of(&set).map(|(at, sync)| view::program(&page.state, found, at, sync)).collect(),
-        Some(_) => Vec::new(),
-    };
-    let (machines, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items = view::members(&page.state, &set, found, machines);
-    Ok(AtRevision(
-        page.revision,
-        Json(MemberSyncList { revision: page.revision.into(), version: head, rollout, items, programs, next_page }),
-    ))
 }
 
 /// Returns a manifest.

@@ -13,7 +13,7 @@ use leaseward_sync::rollout::waits_for;
 
 use super::model::{self, SyncPhase};
 use super::spec::SetPolicy;
-use crate::model::{Duration, PinView, RolloutView, Time};
+use crate::model::{Count, Duration, PinView, RolloutView, Time};
 
 /// Returns a version of a set as the API shows it.
 #[must_use]
@@ -35,12 +35,7 @@ pub(crate) fn version(set: &SetName, version: &Version) -> model::ConfigVersion 
 /// Returns a set as the API shows it.
 #[must_use]
 pub(crate) fn set(state: &State, name: &SetName, set: &ConfigSet) -> model::ConfigSet {
-    let (mut members, mut in_sync) = (0, 0);
-    for (machine, _) in state.members_of(name, set) {
-        members += 1;
-        in_sync += u64::from(is_in_sync(state, name, set, machine));
-    }
-
+    let Count { of: in_sync, all: members } = sync_count(state, name, set);
     model::ConfigSet {
         name: name.to_string(),
         version: set.head,
@@ -60,6 +55,16 @@ pub(crate) fn set(state: &State, name: &SetName, set: &ConfigSet) -> model::Conf
         created: set.created.into(),
         modified: set.modified.into(),
     }
+}
+
+/// Returns how many of a set's members are in sync.
+pub(crate) fn sync_count(state: &State, name: &SetName, set: &ConfigSet) -> Count {
+    let mut count = Count::default();
+    for (machine, _) in state.members_of(name, set) {
+        count.all += 1;
+        count.of += u64::from(is_in_sync(state, name, set, machine));
+    }
+    count
 }
 
 fn rollout(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> RolloutView {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Fence, StringU64, Time};
+use super::{ActionOutcome, Duration, Fence, StringU64, Time};
 
 /// A machine known to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -51,6 +51,9 @@ pub struct Machine {
     pub created: StringU64,
     /// The revision at which the object was last modified.
     pub modified: StringU64,
+    /// In the response to a resume, its outcome.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<ActionOutcome>,
 }
 
 /// A page of machines, sorted by name.

@@ -11,7 +11,7 @@ use super::{Duration, StringU64, Time};
 pub enum OperationPhase {
     /// The operation is in progress.
     Running,
-    /// The operation completed.
+    /// The operation completed, and the servers that it started have stayed up.
     Done,
     /// The operation will not complete without intervention.
     Failed,

@@ -80,9 +80,8 @@ fn summary(
 ) -> ClusterStatus {
     let (voters, learners): (Vec<_>, Vec<_>) =
         nodes::nodes(survey).into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
-    let degrading: Vec<_> = problems.iter().filter(|it| it.degrades).collect();
     let (health, mut sentence) =
-        health(&voters, survey.spare_voters(leasing.voters_needed), leader.as_deref(), &degrading, leasing);
+        health(&voters, survey.spare_voters(leasing.voters_needed), leader.as_deref(), problems, leasing);
     // An operator who reads "no leader" might start a recovery.
     if let Some((node, leader)) = survey.node_with_leader().filter(|_| leader.is_none() && leasing.problem.is_none()) {
         let (leader, NodeInfo { name, api_address, .. }) = (&leader.info.name, &node.info);
@@ -91,10 +90,8 @@ fn summary(
 
     let mut in_sync = Count::default();
     for (name, set) in state.sets() {
-        for (at, _) in state.members_of(name, set).filter(|(at, _)| state.sync(name, at).is_some()) {
-            in_sync.all += 1;
-            in_sync.of += u64::from(config::view::is_in_sync(state, name, set, at));
-        }
+        let Count { of, all } = config::view::sync_count(state, name, set);
+        in_sync = Count { of: in_sync.of + of, all: in_sync.all + all };
     }
     ClusterStatus {
         cluster: format!("{:032x}", replica.cluster()),
@@ -131,7 +128,7 @@ fn health(
     voters: &[Node],
     spare: usize,
     leader: Option<&str>,
-    problems: &[&Problem],
+    problems: &[Problem],
     leasing: &Leasing,
 ) -> (Health, String) {
     let (total, down) = (voters.len(), voters.iter().filter(|node| !node.up).count());
@@ -149,21 +146,23 @@ fn health(
         return (Health::Down, sentence);
     };
 
+    let first = problems.iter().find(|it| it.degrades);
     if down > 0 {
         let tolerance = match spare {
             0 => "no further failure can be tolerated".to_owned(),
             spare => format!("{spare} more may fail"),
         };
-        let critical = problems.first().filter(|it| it.severity == Urgency::Critical);
+        let critical = first.filter(|it| it.severity == Urgency::Critical);
         let critical = critical.map_or_else(String::new, |it| format!("; {}", it.text));
         return (Health::Degraded, format!("{down} of {total} voters down, {tolerance}{critical}"));
     }
 
-    match problems.len() {
-        0 if total == 1 => (Health::Ok, format!("1 voter up, {leader} leads, {spare} may fail")),
-        0 => (Health::Ok, format!("all {total} voters up, {leader} leads, {spare} may fail")),
-        1 => (Health::Degraded, problems[0].text.clone()),
-        more => (Health::Degraded, format!("{more} problems, first: {}", problems[0].text)),
+    // The count is that of the whole list, which is shown below the sentence.
+    match (first, problems.len()) {
+        (None, _) if total == 1 => (Health::Ok, format!("1 voter up, {leader} leads, {spare} may fail")),
+        (None, _) => (Health::Ok, format!("all {total} voters up, {leader} leads, {spare} may fail")),
+        (Some(only), 1) => (Health::Degraded, only.text.clone()),
+        (Some(first), all) => (Health::Degraded, format!("{all} problems, first: {}", first.text)),
     }
 }
 

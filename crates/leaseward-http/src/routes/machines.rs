@@ -16,14 +16,14 @@ use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::machine::DrainMachine;
 use crate::model::{
-    ConfirmDead, LabelMachine, LabelReport, Machine, MachineList, Operation, {self},
+    ActionOutcome, ConfirmDead, LabelMachine, LabelReport, Machine, MachineList, Operation, {self},
 };
 use crate::page::Page;
 use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
-use crate::{problem, view};
+use crate::{outcome, problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -166,7 +166,7 @@ async fn cordon(
         cordon.until = cordon.until.zip(drain.until).map(|(one, other)| one.max(other));
     }
     let revision = set_cordon(&api, &machine, &write, Some(cordon)).await?;
-    machine_response(&api, &machine, revision)
+    machine_response(&api, &machine, revision, |_| None)
 }
 
 async fn build_cordon(api: &Api, body: model::Cordon, drains: bool, quarantine: bool) -> Result<Cordon, Fault> {
@@ -197,11 +197,11 @@ async fn drain(
     let conditions = if_match(&write, &machine);
     let cordon = build_cordon(&api, model::Cordon { reason, lasting, quarantine }, true, false).await?;
     // First, so that no drain succeeds for a machine without which the cluster would stop.
-    if !write.dry_run {
-        let refused =
-            |(code, why): (String, String)| problem::with_code(&code, format!("cannot drain {machine}: {why}"));
-        api.replica.release_vote(machine.as_str()).await.map_err(refused)?;
-    }
+    let released = match write.dry_run {
+        true => api.replica.check_vote_release(machine.as_str()).await,
+        false => api.replica.release_vote(machine.as_str()).await,
+    };
+    released.map_err(|(code, why)| problem::with_code(&code, format!("cannot drain {machine}: {why}")))?;
     let command = if deadline.is_none() && write.dry_run {
         Command::Cordon { machine, cordon: Some(cordon) }
     } else {
@@ -224,7 +224,7 @@ async fn resume(
     write: Write,
 ) -> Result<AtRevision<Response>, Fault> {
     let revision = set_cordon(&api, &machine, &write, None).await?;
-    machine_response(&api, &machine, revision)
+    machine_response(&api, &machine, revision, |shown| Some(outcome::resume(shown)))
 }
 
 /// Confirms that a lost machine is dead.
@@ -249,7 +249,7 @@ async fn confirm_dead(
     }
     let command = Command::ConfirmDead { machine: name(&machine)?, by: body.by };
     let (revision, _) = api.commit_single(&write, command).await?;
-    machine_response(&api, &machine, revision)
+    machine_response(&api, &machine, revision, |_| None)
 }
 
 async fn set_cordon(api: &Api, machine: &str, write: &Write, cordon: Option<Cordon>) -> Result<Revision, Fault> {
@@ -259,9 +259,16 @@ async fn set_cordon(api: &Api, machine: &str, write: &Write, cordon: Option<Cord
     Ok(revision)
 }
 
-fn machine_response(api: &Api, machine: &str, committed: Revision) -> Result<AtRevision<Response>, Fault> {
+fn machine_response(
+    api: &Api,
+    machine: &str,
+    committed: Revision,
+    outcome: fn(&Machine) -> Option<ActionOutcome>,
+) -> Result<AtRevision<Response>, Fault> {
     let machine: MachineName = name(machine)?;
     let state = api.state_after(committed, "the change")?;
     let found = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
-    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.modified.0, view::machine(&state, &machine, found))))
+    let shown = view::machine(&state, &machine, found);
+    let shown = Machine { outcome: outcome(&shown), ..shown };
+    Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.modified.0, shown)))
 }

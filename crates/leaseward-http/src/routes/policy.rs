@@ -179,7 +179,8 @@ pub(crate) async fn from_now(api: &Api, lasting: Option<Duration>) -> Result<Opt
     Ok(Some(UnixMillis(now.saturating_add(lasting.millis()))))
 }
 
-async fn leader_clock(api: &Api) -> Option<u64> {
+/// Returns the wall clock of the leader, if it responds.
+pub(crate) async fn leader_clock(api: &Api) -> Option<u64> {
     let (leader, _) = api.replica.leader()?;
     if leader == api.replica.node() {
         return Some(wall_millis());

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::spec::ServiceFile;
-use crate::model::{StringU64, Time};
+use crate::model::{ActionOutcome, StringU64, Time};
 
 /// The state of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -52,6 +52,9 @@ pub struct Service {
     /// The candidates, if the service has `position` or `follow`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<ServiceReplica>,
+    /// With the parameter `moved_to`, the outcome of that move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<ActionOutcome>,
 }
 
 /// A candidate of a service that has a primary and replicas.

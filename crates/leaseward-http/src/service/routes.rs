@@ -22,10 +22,10 @@ use crate::desired::secrets::restored;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::EventList;
 use crate::page::Page;
-use crate::problem;
 use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::ListParams;
 use crate::view::describe::describe_in;
+use crate::{outcome, problem};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -50,21 +50,32 @@ async fn list(
     Ok(AtRevision(page.revision, Json(ServiceList { revision: page.revision.into(), items, next_page })))
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct GetParams {
+    /// Also return the outcome of the move that was just requested, to this server.
+    #[serde(default)]
+    moved_to: Option<String>,
+}
+
 /// Returns a service.
 #[utoipa::path(
-    get, path = "/v1/services/{name}", params(("name" = String, Path)), responses((status = 200, body = Service))
+    get, path = "/v1/services/{name}", params(("name" = String, Path), GetParams),
+    responses((status = 200, body = Service))
 )]
 async fn get(
     State(api): State<Api>,
     reader: Reader,
     fresh: Freshness,
     Path(service): Path<String>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(params): Params<GetParams>,
 ) -> Result<AtRevision<Response>, Fault> {
     let service: ServiceName = name(&service)?;
     let state = api.read(&fresh).await?;
     let found = state.service(&service).ok_or_else(|| not_found("service", &service))?;
-    let object = redact(&reader, view::service(&state, &service, found));
+    let mut object = redact(&reader, view::service(&state, &service, found));
+    object.outcome = params.moved_to.map(|to| outcome::service::moved(&object, &to));
     Ok(AtRevision(state.revision(), tagged(StatusCode::OK, found.version, object)))
 }
 

@@ -38,6 +38,7 @@ pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> m
         failures: failures.collect(),
         replicas: replicas::replicas(state, name),
         spec: ServiceFile::from_stored(name.as_str(), &service.spec, state.service_extension(name)),
+        outcome: None,
     }
 }
 

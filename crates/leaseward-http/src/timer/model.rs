@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::spec::TimerFile;
-use crate::model::{Duration, StringU64, Time};
+use crate::model::{ActionOutcome, Duration, StringU64, Time};
 
 /// A timer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -85,6 +85,9 @@ pub struct TimerList {
 pub struct TimerHistory {
     /// The entries, oldest first.
     pub items: Vec<TimerAttempt>,
+    /// With the parameter `run` or `stopped`, the outcome of that run or of stopping it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<ActionOutcome>,
 }
 
 /// The output of a timer's jobs on one machine.

@@ -24,9 +24,9 @@ use crate::desired::secrets::restored;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{Problem, Time};
 use crate::page::Page;
-use crate::problem;
 use crate::response::{AtRevision, Fault, tagged};
 use crate::routes::{CandidatesParams, ListParams, no_eligible_machine};
+use crate::{outcome, problem};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -79,24 +79,45 @@ async fn get(
     ))
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct HistoryParams {
+    /// Also return the outcome of the run with this ID.
+    #[serde(default)]
+    run: Option<String>,
+    /// Also return the outcome of stopping the run with this ID.
+    #[serde(default)]
+    stopped: Option<String>,
+}
+
 /// Returns a timer's latest attempts and skipped runs.
 #[utoipa::path(
-    get, path = "/v1/timers/{name}/history", params(("name" = String, Path)),
+    get, path = "/v1/timers/{name}/history", params(("name" = String, Path), HistoryParams),
     responses((status = 200, body = TimerHistory))
 )]
 async fn history(
     State(api): State<Api>,
     Path(timer): Path<String>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(params): Params<HistoryParams>,
     reader: Reader,
     fresh: Freshness,
 ) -> Result<AtRevision<Json<TimerHistory>>, Fault> {
     let timer = name(&timer)?;
     let state = api.read(&fresh).await?;
-    state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
+    let found = state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
     let shows_output = reader.check_logs().is_ok();
-    let items = state.timer_history(&timer).map(|entry| view::entry(&state, &timer, entry, shows_output)).collect();
-    Ok(AtRevision(state.revision(), Json(TimerHistory { items })))
+    let items: Vec<_> =
+        state.timer_history(&timer).map(|entry| view::entry(&state, &timer, entry, shows_output)).collect();
+
+    let shown = |id: &str| occurrence(&timer, id).map(|_| view::timer(&state, &timer, found));
+    let outcome = match (params.run, params.stopped) {
+        (None, None) => None,
+        (Some(id), None) => Some(outcome::timer::run(&shown(&id)?, &items, &id)),
+        (None, Some(id)) => Some(outcome::timer::stop(&shown(&id)?, &items, &id)),
+        (Some(_), Some(_)) => return Err(problem::of(Code::Invalid, "give `run` or `stopped`, not both").into()),
+    };
+    Ok(AtRevision(state.revision(), Json(TimerHistory { items, outcome })))
 }
 
 /// Defines a timer, or replaces its spec.

@@ -1,10 +1,11 @@
 //! Tracks the progress of long-running operations: start, stop, restart, move and drain.
 //!
-//! Invariants: operations are derived from the event history and the state alone. Every node therefore reports the same
+//! Invariants: operations are derived from the event history, the state and the leader's clock. Every node reports the same
 //! progress, a leader change loses none, and nothing is stored twice. An operation's ID is the revision of the entry
 //! that requested it. The operation disappears when that entry's events are compacted.
 
 mod instances;
+mod settling;
 
 use std::collections::BTreeSet;
 
@@ -13,6 +14,8 @@ use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, Placement, Server, ServerStatus, Wanted, failure_of};
 use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMillis};
 
+pub(crate) use self::settling::Steadiness;
+use self::settling::{concerns, interruption, runs_elsewhere};
 use crate::model::{Duration, Operation, OperationPhase, OperationStep, OperationWait};
 use crate::view::describe::describe;
 use crate::view::position::{Position, steady_time};
@@ -75,9 +78,9 @@ impl<'a> Action<'a> {
 }
 
 /// Returns those of these operations that are still in the event history, with what blocks them.
-pub(crate) fn all(state: &State, ids: impl IntoIterator<Item = Revision>) -> Vec<Operation> {
+pub(crate) fn all(state: &State, steadiness: Steadiness, ids: impl IntoIterator<Item = Revision>) -> Vec<Operation> {
     let obstacles = Obstacles::new(state);
-    ids.into_iter().filter_map(|id| find(state, id, Some(&obstacles))).collect()
+    ids.into_iter().filter_map(|id| find(state, steadiness, id, Some(&obstacles))).collect()
 }
 
 /// Returns the blocked servers among those that a running operation waits for.
@@ -93,19 +96,20 @@ fn waits(state: &State, obstacles: &Obstacles<'_>, action: Action<'_>, pending: 
 }
 
 /// Returns an operation, if it is still in the event history. An entry with several requests is named by the first.
-fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Option<Operation> {
-    if let found @ Some(_) = instances::find(state, id, obstacles) {
+fn find(state: &State, steadiness: Steadiness, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Option<Operation> {
+    if let found @ Some(_) = instances::find(state, steadiness, id, obstacles) {
         return found;
     }
     let before = Revision(id.0.checked_sub(1)?);
     let mut events = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
     let (request, action) = events.find_map(|recorded| Some((recorded, Action::from_event(&recorded.event)?)))?;
-    track(state, request, action, obstacles)
+    track(state, steadiness, request, action, obstacles)
 }
 
 /// Returns the progress of one request.
 fn track(
     state: &State,
+    steadiness: Steadiness,
     request: &RecordedEvent,
     action: Action<'_>,
     obstacles: Option<&Obstacles<'_>>,
@@ -121,6 +125,12 @@ fn track(
         Action::Restart(..) | Action::Drain(_) => false,
     };
     progress.end = held_before.then(|| (OperationPhase::Done, String::new()));
+    if let (true, Action::Start(server) | Action::Move(server, _)) = (held_before, action) {
+        let is_start = |it: &&RecordedEvent| {
+            it.revision < id && running_instance(&it.event).is_some() && concerns(&it.event, server)
+        };
+        progress.started.extend(state.event_history().rev().find(is_start).map(|it| (server.clone(), it)));
+    }
 
     // A move also waits for the rest of the server's group, which moves under the same revision.
     if let Action::Move(server, _) = action {
@@ -180,11 +190,21 @@ fn track(
         progress.end_at = progress.end_at.filter(|_| progress.end.is_some());
     }
 
+    let unsteady = progress.await_steadiness(state, steadiness, action, id);
+
     let (phase, reason) = progress.end.unwrap_or((OperationPhase::Running, String::new()));
     let ended = (phase != OperationPhase::Running).then_some(progress.end_at.unwrap_or(request.at));
     let mut goals = vec![action.goal(state)];
     if let Action::Drain(machine) = action {
         goals.extend(running_timers(state, machine).map(|(timer, _)| format!("timer {timer} has finished")));
+    }
+    let stable_for = steadiness.stable_for;
+    let mut waits =
+        obstacles.filter(|_| ended.is_none()).map_or_else(Vec::new, |it| waits(state, it, action, &progress.pending));
+    if let Some((server, failure)) = unsteady {
+        goals.push(format!("{server} has stayed up for {stable_for}"));
+        let why = format!("it must stay up for {stable_for}, but failed {failure}");
+        waits.extend((!failure.is_empty()).then(|| OperationWait { server: server.to_string(), why }));
     }
     Some(Operation {
         id: id.into(),
@@ -206,15 +226,13 @@ fn track(
         ended: ended.map(Into::into),
         out_of_service: between(progress.outage_began, progress.recovered_at),
         steps: progress.steps,
-        waits: obstacles
-            .filter(|_| ended.is_none())
-            .map_or_else(Vec::new, |it| waits(state, it, action, &progress.pending)),
+        waits,
     })
 }
 
-/// Returns whether an operation is still running. If its goal holds now, its events are not examined.
-pub(crate) fn is_in_progress(state: &State, id: Revision) -> bool {
-    if let Some(operation) = instances::find(state, id, None) {
+/// Returns whether an operation is still running. If its goal has held for a while, its events are not examined.
+pub(crate) fn is_in_progress(state: &State, steadiness: Steadiness, id: Revision) -> bool {
+    if let Some(operation) = instances::find(state, steadiness, id, None) {
         return operation.phase == OperationPhase::Running;
     }
     let Some(retained) = id.0.checked_sub(1).and_then(|before| state.events_after(Revision(before))) else {
@@ -223,8 +241,12 @@ pub(crate) fn is_in_progress(state: &State, id: Revision) -> bool {
     let action = retained
         .take_while(|recorded| recorded.revision == id)
         .find_map(|recorded| Action::from_event(&recorded.event));
-    action.is_some_and(|action| matches!(action, Action::Drain(_)) || !goal_holds(state, action))
-        && find(state, id, None).is_some_and(|operation| operation.phase == OperationPhase::Running)
+    let has_just_changed = |server: &ServerName| {
+        let mut recent = state.event_history().rev().take_while(|it| steadiness.is_recent(state, it));
+        recent.any(|it| concerns(&it.event, server))
+    };
+    action.is_some_and(|action| !goal_holds(state, action) || action.server().is_none_or(has_just_changed))
+        && find(state, steadiness, id, None).is_some_and(|operation| operation.phase == OperationPhase::Running)
 }
 
 /// Returns the IDs of all operations in the event history, ascending.
@@ -242,7 +264,7 @@ pub(crate) fn ids(state: &State) -> impl Iterator<Item = Revision> {
 
 /// An operation's progress, accumulated from the events after its request.
 #[derive(Default)]
-struct Progress {
+struct Progress<'a> {
     steps: Vec<OperationStep>,
     end: Option<Completion>,
     end_at: Option<UnixMillis>,
@@ -251,11 +273,57 @@ struct Progress {
     leaving: Vec<ServerName>,
     /// The other servers that the operation has moved, and that do not run again yet.
     pending: Vec<ServerName>,
+    /// The servers that the operation has started, each with its first report that it runs.
+    started: Vec<(ServerName, &'a RecordedEvent)>,
+    /// Where and why the server last failed after the request.
+    last_failure: Option<String>,
 }
 
-impl Progress {
+impl<'a> Progress<'a> {
     fn finish(&mut self, recorded: &RecordedEvent, end: Completion) {
         (self.end, self.end_at) = (Some(end), Some(recorded.at));
+    }
+
+    /// Keeps an operation from being done until the servers that it started have stayed up. Returns one that has not
+    /// yet, with its last failure, or an empty string.
+    fn await_steadiness(
+        &mut self,
+        state: &'a State,
+        steadiness: Steadiness,
+        action: Action<'_>,
+        id: Revision,
+    ) -> Option<(ServerName, String)> {
+        if steadiness.stable_for.millis() == 0 || !matches!(self.end, Some((OperationPhase::Done, _))) {
+            return None;
+        }
+        let (mut unsteady, mut later) = (None, Vec::new());
+        for (server, first) in std::mem::take(&mut self.started) {
+            let to = match action {
+                Action::Move(moved, to) | Action::Restart(moved, to) if *moved == server => Some(to),
+                _ => None,
+            };
+            let settled = settling::follow(state, steadiness, id, (&server, first), to);
+            if let Some(last) = settled.events.last() {
+                self.end_at = self.end_at.max(Some(last.at));
+                if action.server() == Some(&server) {
+                    self.recovered_at = running_instance(&last.event).map(|_| steady_time(state, id, last));
+                }
+            }
+            later.extend(settled.events);
+            match settled.phase {
+                OperationPhase::Done => {}
+                OperationPhase::Running => unsteady = Some((server, settled.reason)),
+                // A request for another server does not replace this operation.
+                OperationPhase::Superseded if action.server() != Some(&server) => {}
+                phase => self.end = Some((phase, settled.reason)),
+            }
+        }
+
+        // Clients print the steps that are new, so these follow the known ones. A drain may have them already.
+        let known = self.steps.last().map_or(0, |last| last.revision.0);
+        later.sort_by_key(|it| (it.revision, it.part));
+        self.steps.extend(later.into_iter().filter(|it| it.revision.0 > known).map(step));
+        unsteady.filter(|_| self.end.take_if(|(phase, _)| *phase == OperationPhase::Done).is_some())
     }
 
     /// Returns the cause if this event cancels the move of one of the operation's servers, because of a mount.
@@ -276,16 +344,14 @@ impl Progress {
         })
     }
 
-    fn track_pending(&mut self, recorded: &RecordedEvent) {
+    fn track_pending(&mut self, recorded: &'a RecordedEvent) {
         let event = &recorded.event;
-        let is_subject = |server: &ServerName| event.kind() == "server" && event.subject() == server.as_str();
-        let Some(place) = self.pending.iter().position(is_subject) else { return };
+        let Some(place) = self.pending.iter().position(|server| concerns(event, server)) else { return };
         if let Event::ServerFailed { server, why } = event {
             self.finish(recorded, (OperationPhase::Failed, format!("{server} failed: {why}")));
-        } else if running_instance(event).is_some()
-            || Action::from_event(event).is_some()
-            || matches!(event, Event::ServerRemoved { .. })
-        {
+        } else if running_instance(event).is_some() {
+            self.started.push((self.pending.remove(place), recorded));
+        } else if Action::from_event(event).is_some() || matches!(event, Event::ServerRemoved { .. }) {
             self.pending.remove(place);
         }
     }
@@ -296,10 +362,10 @@ impl Progress {
         action: Action<'_>,
         server: &ServerName,
         id: Revision,
-        recorded: &RecordedEvent,
+        recorded: &'a RecordedEvent,
     ) {
         let event = &recorded.event;
-        if event.kind() != "server" || event.subject() != server.as_str() {
+        if !concerns(event, server) {
             return;
         }
         if let Some(other) = Action::from_event(event) {
@@ -315,7 +381,16 @@ impl Progress {
             let silent_ms = if let Event::ServerExpired { silent_ms, .. } = event { *silent_ms } else { 0 };
             self.outage_began = Some(UnixMillis(at.0.saturating_sub(silent_ms)));
         }
-        if let Some(end) = completion(action, id, event) {
+        // The end of the instance that the request replaces is no failure.
+        if let Event::ServerReported { token, .. }
+        | Event::ServerStopped { token, .. }
+        | Event::ServerExpired { token, .. } = event
+            && token.revision() > id
+        {
+            self.last_failure = interruption(event).or(self.last_failure.take());
+        }
+        if let Some(end) = completion(action, id, event, self.last_failure.as_deref()) {
+            self.started.extend(running_instance(event).map(|_| (server.clone(), recorded)));
             self.finish(recorded, end);
             self.recovered_at = running_instance(event).map(|_| at);
         }
@@ -358,7 +433,7 @@ impl Progress {
     }
 }
 
-fn completion(action: Action<'_>, id: Revision, event: &Event) -> Option<Completion> {
+fn completion(action: Action<'_>, id: Revision, event: &Event, last_failure: Option<&str>) -> Option<Completion> {
     let done = || Some((OperationPhase::Done, String::new()));
     let failed = |why: String| Some((OperationPhase::Failed, why));
     match (action, event) {
@@ -368,7 +443,7 @@ fn completion(action: Action<'_>, id: Revision, event: &Event) -> Option<Complet
             if running_instance(event).is_some_and(|at| at.1 > id) =>
         {
             match running_instance(event) {
-                Some((machine, _)) if machine != to => failed(format!("the server runs on {machine} instead")),
+                Some((machine, _)) if machine != to => failed(runs_elsewhere(machine, last_failure)),
                 _ => done(),
             }
         }

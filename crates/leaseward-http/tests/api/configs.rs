@@ -326,7 +326,7 @@ async fn member_list_shows_every_member() {
     assert!(sync_time(&metrics).is_some_and(|sync_time| (0.0..60.0).contains(&sync_time)), "{metrics}");
     let status = cluster.get("/v1/cluster").await.ok(200);
     assert_eq!(status["warnings"].as_array().unwrap().len(), 1, "{status}");
-    assert_eq!((&status["health"], &status["in_sync"]), (&"degraded".into(), &json!({ "of": 1, "all": 2 })));
+    assert_eq!((&status["health"], &status["in_sync"]), (&"degraded".into(), &json!({ "of": 1, "all": 3 })));
     assert!(status["warnings"][0].as_str().unwrap().contains("rejected by m2: exit 1"), "{status}");
     publish(&cluster, b"max = 800\n", "second").await;
     let members = cluster.get("/v1/configs/app/members?prefix=m1").await.ok(200);

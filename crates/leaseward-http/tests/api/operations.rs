@@ -1,11 +1,15 @@
 //! Tests the lifecycle of operations: accepted, running, done, failed, superseded and compacted.
 
+use std::time::Duration;
+
 use leaseward_state::command::{Assign, ServerReport};
 use leaseward_state::machine::DrainCommand;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{Cause, Certificate, Destination, Exit, FenceProof, ServerStatus};
 use leaseward_state::{Command, FencingToken, MachineName, Reply, Revision, ServerName, SessionId};
+use leaseward_test_support::wait::eventually;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::harness::{Cluster, execute};
 
@@ -31,7 +35,12 @@ impl Fixture {
     }
 
     async fn follow(&self, operation: &Value) -> Value {
-        self.cluster.get(&format!("/v1/operations/{}", operation["id"].as_str().unwrap())).await.ok(200)
+        self.follow_steady(operation, "0s").await
+    }
+
+    async fn follow_steady(&self, operation: &Value, stable_for: &str) -> Value {
+        let id = operation["id"].as_str().unwrap();
+        self.cluster.get(&format!("/v1/operations/{id}?stable_for={stable_for}")).await.ok(200)
     }
 
     async fn phase(&self, operation: &Value) -> String {
@@ -83,10 +92,16 @@ async fn move_is_tracked_until_the_first_passed_check() {
     assert_eq!((&start["phase"], &start["sentence"]), (&"running".into(), &"waiting until pay runs".into()));
     let token = fixture.assign("m1", first, None).await;
     assert_eq!(fixture.phase(&start).await, "running");
+    let began = Instant::now();
     fixture.report_running(token).await;
     let started = fixture.follow(&start).await;
     assert_eq!((&started["phase"], &started["sentence"]), (&"done".into(), &"pay runs".into()));
     assert!(started["out_of_service"].is_null(), "nothing was interrupted: {started}");
+
+    // An idle cluster commits nothing, yet the default time passes.
+    let running = async || fixture.cluster.get("/v1/operations?running=true").await.ok(200)["items"].clone();
+    eventually("pay has stayed up", async || running().await == json!([])).await;
+    assert!(began.elapsed() >= Duration::from_millis(2_900), "{:?}", began.elapsed());
     let again = fixture.request("start").await;
     assert_eq!(again["phase"], "done", "a no-op completes at once");
     assert_ne!(again["id"], start["id"]);
@@ -115,7 +130,6 @@ async fn move_is_tracked_until_the_first_passed_check() {
     assert!(moved["out_of_service"].is_string() && moved["ended"].is_string(), "{moved}");
 
     let stop = fixture.request("stop").await;
-    let running = async || fixture.cluster.get("/v1/operations?running=true").await.ok(200)["items"].clone();
     assert_eq!(running().await[0]["id"], stop["id"], "no other operation is running");
     fixture.report_dead(next).await;
     assert_eq!(running().await, json!([]));
@@ -159,6 +173,32 @@ async fn failed_and_superseded_operations_are_reported() {
     for unknown in ["1", "0", "99999", "x", "18446744073709551615"] {
         fixture.cluster.get(&format!("/v1/operations/{unknown}")).await.problem(404, "LW0404");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operation_is_not_done_unless_its_server_stays_up() {
+    let fixture = Fixture::new().await;
+    let (first, second) = (fixture.cluster.machine("m1").await, fixture.cluster.machine("m2").await);
+    let token = fixture.assign("m1", first, None).await;
+    fixture.report_running(token).await;
+    let moving = fixture.request("move?to=m2").await;
+    fixture.report_dead(token).await;
+    let next = fixture.assign("m2", second, Some(token)).await;
+    fixture.report_running(next).await;
+    let settling = fixture.follow_steady(&moving, "1h").await;
+    assert_eq!(settling["sentence"], "waiting until pay runs on m2 and pay has stayed up for 1h");
+
+    let status = ServerStatus::Restarting { why: "exit 7".into() };
+    fixture.report(next, ServerReport::Status { status, restarts: 0 }).await;
+    let crashed = fixture.follow_steady(&moving, "1h").await;
+    assert_eq!(crashed["waits"][0]["why"], "it must stay up for 1h, but failed on m2: exit 7");
+
+    fixture.report_dead(next).await;
+    fixture.report_running(fixture.assign("m1", first, Some(next)).await).await;
+    let failed = fixture.follow_steady(&moving, "1h").await;
+    assert_eq!(failed["phase"], "failed");
+    assert!(failed["sentence"].as_str().unwrap().contains("runs on m1 instead, after it failed on m2"), "{failed}");
+    assert!(texts(&failed).starts_with(&texts(&settling)), "{failed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -174,7 +174,7 @@ async fn drain_completes_when_the_machine_is_empty() {
     assert_eq!((&machine["cordoned"], &machine["cordon"]["drains"]), (&"firmware".into(), &true.into()));
     assert!(machine["cordon"]["until"].is_string(), "{machine}");
     let id = drain["id"].as_str().unwrap();
-    let follow = async || cluster.get(&format!("/v1/operations/{id}")).await.ok(200);
+    let follow = async || cluster.get(&format!("/v1/operations/{id}?stable_for=0s")).await.ok(200);
 
     let node = &cluster.nodes[0];
     let to = leaseward_state::server::Destination {
@@ -273,6 +273,7 @@ async fn confirm_dead_needs_the_name_of_a_lost_machine() {
 async fn failback_moves_to_the_first_candidate() {
     let (cluster, ..) = running().await;
     let no_op = execute(cluster.request("POST", "/v1/servers/pay/failback")).await.ok(202);
+    let no_op = cluster.get(&format!("/v1/operations/{}?stable_for=0s", no_op["id"].as_str().unwrap())).await.ok(200);
     assert_eq!((&no_op["phase"], &no_op["to"]), (&"done".into(), &"m1".into()), "the server is already on m1");
     let spec = json!({ "command": ["/usr/bin/pay"], "candidates": ["m2", "m1"] });
     cluster.put("/v1/servers/pay", spec).await.ok(200);
@@ -322,7 +323,8 @@ async fn request_that_interrupts_nothing_does_not_claim_the_next_failover() {
         report_status(&cluster, next, ServerStatus::Running { pid: 8 }).await;
         let history = cluster.get("/v1/servers/pay/history").await.ok(200);
         assert_eq!(texts(&history, "items", "cause"), ["machine_lost"], "{request}");
-        let later = cluster.get(&format!("/v1/operations/{}", operation["id"].as_str().unwrap())).await.ok(200);
+        let later =
+            cluster.get(&format!("/v1/operations/{}?stable_for=0s", operation["id"].as_str().unwrap())).await.ok(200);
         assert_eq!(later["phase"], "done", "{request}");
         assert!(operation["phase"] != "done" || later == operation, "{later}");
     }

@@ -80,6 +80,17 @@ impl Replica {
         })
     }
 
+    /// Predicts [`Replica::release_vote`], and changes nothing. Cancel safe.
+    ///
+    /// # Errors
+    /// The code and the reason, if no standby could take the vote now.
+    pub fn check_vote_release<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, Result<(), (String, String)>> {
+        Box::pin(async move {
+            let refusal = self.parts.members.predict_refusal(name).await;
+            refusal.map_or(Ok(()), |why| Err((leaseward_state::Code::TransferFailed.into(), why)))
+        })
+    }
+
     /// Stops the node. Acknowledged writes are already durable. When this returns, the port is free and the data
     /// directory may be opened again.
     pub async fn stop(&self) {

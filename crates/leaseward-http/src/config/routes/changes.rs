@@ -12,10 +12,10 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode};
 use leaseward_state::{Code, SetName};
-use leaseward_sync::digest_of;
 use leaseward_sync::format::frame;
 use leaseward_sync::publication::Rejection;
 use leaseward_sync::publication::edit::{NewContent, TreeEdit, bad_mode};
+use leaseward_sync::{EncodedManifest, digest_of};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -170,12 +170,8 @@ async fn diff(
     let state = api.read(&fresh).await?;
     let head = state.set(&set).ok_or_else(|| not_found("config", &set))?.head;
     let to = params.to.unwrap_or(head);
-    let tree = async |number: u64| match number {
-        0 => Ok(Arc::default()),
-        number => manifest(&api, find(&state, &set, number)?.manifest).await,
-    };
-    let old = tree(params.from).await?;
-    let new = tree(to).await?;
+    let old = tree(&api, &state, &set, params.from).await?;
+    let new = tree(&api, &state, &set, to).await?;
     let mut files = differences(&old, &new);
     for file in &mut files {
         file.old.iter_mut().for_each(|entry| reader.hide(&set, &old, entry));
@@ -184,7 +180,20 @@ async fn diff(
     Ok(AtRevision(state.revision(), Json(ConfigDiff { set: set.to_string(), from: params.from, to, files })))
 }
 
-fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {
+/// Returns the manifest of a retained version. Version 0 is an empty tree.
+pub(super) async fn tree(
+    api: &Api,
+    state: &leaseward_state::State,
+    set: &SetName,
+    number: u64,
+) -> Result<Arc<EncodedManifest>, Fault> {
+    match number {
+        0 => Ok(Arc::default()),
+        number => manifest(api, find(state, set, number)?.manifest).await,
+    }
+}
+
+pub(super) fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {
     let mut before: BTreeMap<&str, &ManifestEntry> =
         old.entries.iter().map(|entry| (entry.path.as_str(), entry)).collect();
     // A path is private if, in either version, a directory above it is closed to group and others.

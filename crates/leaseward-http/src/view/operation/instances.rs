@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use leaseward_failover::{InstanceRollout, InstanceSet, Obstacles};
 use leaseward_state::event::RecordedEvent;
+use leaseward_state::server::failure_of;
 use leaseward_state::{Event, Revision, ServerName, State};
 
-use super::{Action, step, track};
+use super::{Action, Steadiness, step, track};
 use crate::model::{Operation, OperationPhase, OperationWait};
 use leaseward_core::internal::problems::halt;
 
@@ -22,7 +23,23 @@ pub(super) fn request<'a>(state: &'a State, event: &'a Event) -> Option<(&'a Ser
     }
 }
 
-pub(super) fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Option<Operation> {
+/// Returns whether a rollout, if there is one, is the one that the start `id` has continued. A paused one has not begun.
+fn continues_rollout(state: &State, set: &InstanceSet<'_>, id: Revision) -> bool {
+    let begins_another = |it: &RecordedEvent| {
+        matches!(&it.event, Event::ServerDefined { server, .. } if server == set.name)
+            || request(state, &it.event).is_some_and(|(name, _)| name == set.name)
+    };
+    let is_restarted = set.rows.iter().any(|(.., instance)| instance.status.restart.is_some_and(|since| since > id));
+    let is_paused = set.rows.iter().all(|(_, server, _)| state.pause_of(server).is_some());
+    !is_restarted && !is_paused && !state.events_after(id).into_iter().flatten().any(begins_another)
+}
+
+pub(super) fn find(
+    state: &State,
+    steadiness: Steadiness,
+    id: Revision,
+    obstacles: Option<&Obstacles<'_>>,
+) -> Option<Operation> {
     let mut events = state.events_after(Revision(id.0.checked_sub(1)?))?;
     let first = events.next().filter(|first| first.revision == id)?;
     let (name, requested) = request(state, &first.event)?;
@@ -38,33 +55,40 @@ pub(super) fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>
             .filter(|it| requested.is_some() || matches!(it, Action::Restart(..)))?;
         let instance = action.server().filter(|it| state.defined_as(it) == name && seen.insert(*it))?;
         let is_awaited = matches!(action, Action::Stop(_)) || set.live().any(|(live, ..)| live == instance);
-        track(state, recorded, action, obstacles).filter(|part| is_awaited || part.phase != OperationPhase::Running)
+        track(state, steadiness, recorded, action, obstacles)
+            .filter(|part| is_awaited || part.phase != OperationPhase::Running)
     });
     let parts: Vec<_> = parts.collect();
 
     let mut waits: Vec<_> = parts.iter().flat_map(|part| part.waits.clone()).collect();
     // In order of precedence: one failed instance fails the whole operation.
     let unfinished = [OperationPhase::Failed, OperationPhase::Running, OperationPhase::Superseded];
+    let of_parts = |phases: &[OperationPhase]| {
+        let part = phases.iter().find_map(|phase| parts.iter().find(|part| part.phase == *phase));
+        part.map(|part| (part.phase, part.sentence.clone()))
+    };
+    let mut of_rollout = || match set.rollout() {
+        InstanceRollout::Idle => None,
+        InstanceRollout::Halted(at) => Some((OperationPhase::Failed, format!("the rollout is {}", halt(state, &at)))),
+        InstanceRollout::Running(why) | InstanceRollout::Blocked(why) => {
+            waits.push(OperationWait { server: name.to_string(), why });
+            Some((OperationPhase::Running, String::new()))
+        }
+    };
     let (phase, why) = match requested {
         Some(Action::Start(_)) if parts.is_empty() => {
-            (OperationPhase::Failed, "no matching machine is in service".into())
+            Some((OperationPhase::Failed, "no matching machine is in service".into()))
         }
-        Some(_) => match unfinished.iter().find_map(|phase| parts.iter().find(|part| part.phase == *phase)) {
-            Some(part) => (part.phase, part.sentence.clone()),
-            None => (OperationPhase::Done, String::new()),
-        },
+        Some(Action::Start(_)) if continues_rollout(state, &set, id) => of_parts(&unfinished).or_else(of_rollout),
+        Some(_) => of_parts(&unfinished),
+        // The rollout has passed every instance, but the last ones must still stay up.
         None if !set.rows.iter().any(|(.., instance)| instance.status.restart.is_some_and(|since| since <= id)) => {
-            (OperationPhase::Done, String::new())
+            let has_failed = set.live().any(|(instance, ..)| failure_of(state, instance).is_some());
+            of_parts(&[OperationPhase::Failed]).filter(|_| has_failed).or_else(|| of_parts(&[OperationPhase::Running]))
         }
-        None => match set.rollout() {
-            InstanceRollout::Idle => (OperationPhase::Superseded, "its instances were stopped or lost".into()),
-            InstanceRollout::Halted(at) => (OperationPhase::Failed, format!("the rollout is {}", halt(state, &at))),
-            InstanceRollout::Running(why) | InstanceRollout::Blocked(why) => {
-                waits.push(OperationWait { server: name.to_string(), why });
-                (OperationPhase::Running, String::new())
-            }
-        },
-    };
+        None => of_rollout().or(Some((OperationPhase::Superseded, "its instances were stopped or lost".into()))),
+    }
+    .unwrap_or((OperationPhase::Done, String::new()));
 
     let goal =
         requested.map_or_else(|| format!("the instances of {name} have restarted"), |requested| requested.goal(state));

@@ -92,6 +92,10 @@ pub(super) fn name_of(membership: &Membership, id: NodeId) -> &str {
     membership.nodes.get(&id).map_or("", |node| &node.name)
 }
 
+fn keeps_vote(name: &str, cause: &str) -> String {
+    format!("node {name} keeps the cluster's only vote: {cause}")
+}
+
 fn is_drained(state: &State, name: &str) -> bool {
     let cordon = MachineName::new(name.to_owned()).ok().and_then(|name| state.machine(&name)?.cordoned.as_ref());
     cordon.is_some_and(|cordon| cordon.drains)
@@ -118,6 +122,25 @@ impl Members {
         let (voter, standbys) = successors(&membership).filter(|(voter, _)| name_of(&membership, *voter) == name)?;
         let is_older = self.status_and_report(voter).await.is_some_and(|(it, _)| it.feature_level < VOTE_HANDOVER);
         (!is_older).then_some(standbys)
+    }
+
+    /// Returns why the node of this name would keep the only vote. A standby that is behind may catch up in time, so
+    /// only the handover itself judges that.
+    pub(crate) async fn predict_refusal(&self, name: &str) -> Option<String> {
+        let (standbys, mut obstacles) = (self.successors_of(name).await?, Vec::new());
+        let membership = self.view.membership();
+        for id in standbys {
+            let standby = name_of(&membership, id);
+            let obstacle = match is_drained(&self.view.state(), standby) {
+                true => Obstacle::Drained,
+                false => Obstacle::of(self.status_and_report(id).await.as_ref(), true, &self.view.state())?,
+            };
+            if obstacle == Obstacle::Behind {
+                return None;
+            }
+            obstacles.push(obstacle.text(standby));
+        }
+        Some(keeps_vote(name, &obstacles.join("; ")))
     }
 
     /// Prepares this node's stop: it takes no vote any more, and hands over the only one.
@@ -161,9 +184,7 @@ impl Members {
             return None;
         }
         let name = |id| name_of(&membership, id);
-        let kept = |cause: &str| {
-            failed(Code::TransferFailed, format!("node {} keeps the cluster's only vote: {cause}", name(own_id)))
-        };
+        let kept = |cause: &str| failed(Code::TransferFailed, keeps_vote(name(own_id), cause));
 
         // From the joint configuration on, the cluster needs the standby, so every check comes first.
         standbys.sort_by_key(|id| is_drained(&self.view.state(), name(*id)));
