@@ -2,6 +2,7 @@
 
 mod actions;
 mod failover;
+mod outcomes;
 mod pages;
 mod sign_in;
 

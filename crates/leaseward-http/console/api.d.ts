@@ -25,7 +25,7 @@ declare namespace Api {
   }
   interface Server {
     name: string; version: number; wanted: string; phase: string; status: string; paused: { reason: string } | null;
-    suspended?: boolean; instances?: string[]; instance_of?: string;
+    suspended?: boolean; retrying?: boolean; instances?: string[]; instance_of?: string;
     machine: string | null; last_machine: string | null; moving_to: string | null; token: string | null;
     since: string | null; restarts: number; worst_case: string | null; failures: { machine: string }[];
     spec: { candidates?: string[]; config?: string[]; unit?: string; with?: string; vips?: { ip: string }[] };
@@ -93,6 +93,11 @@ declare namespace Api {
     id: string; phase: string; sentence: string; steps: { at: string; text: string }[];
     waits: { server: string; why: string }[];
   }
+  interface Outcome {
+    phase: string; sentence: string; code?: string; because?: string[]; warnings?: string[];
+    do?: { command: string; why: string }[];
+  }
+  interface FileEntry { path: string; kind: string; mode?: string; size?: number; digest?: string; target?: string }
   interface Rollout {
     version: number; base: number; members: number; released: string[]; failed: string[]; halted?: string;
   }

@@ -10,7 +10,7 @@ import { link, links } from "./ui/links.js";
 import { filter, list } from "./ui/list.js";
 import { time } from "./ui/time.js";
 import { all, ask } from "./voter.js";
-import { counts, howFar, phaseOf, quoted, size } from "./words.js";
+import { counts, howFar, phaseOf, quoted, shownPhase, size } from "./words.js";
 
 const STALE = "consistency=stale";
 
@@ -74,7 +74,7 @@ export async function one(name, chosen) {
     h("h1", {}, `config/${name} `, h("span", { class: "dim" }, set.version ? `v${set.version}` : "no version yet")),
     set.rollout && rolling(name, set.rollout),
     set.pins?.length > 0 && h("p", { class: "notice" }, "Pinned: ", set.pins.map((/** @type {any} */ pin, /** @type {number} */ index) => [index > 0 && ", ", link("machine", pin.machine) ?? "all members", pin.version ? ` at v${pin.version}` : " as is"])),
-    monitor(name, members, chosen),
+    monitor(name, set, members.items.map((/** @type {Api.Member} */ member) => ({ ...member, phase: shownPhase(member, members.version) })), chosen),
     programs(members.programs ?? []),
     versions(name, set, history.items),
     happened(name, events.items),
@@ -91,21 +91,21 @@ function rolling(name, rollout) {
     h("div", { class: "actions" }, rolloutActions(name, rollout)));
 }
 
-/** @param {string} name @param {any} members @param {URLSearchParams} chosen */
-function monitor(name, members, chosen) {
+/** @param {string} name @param {any} set @param {any[]} members @param {URLSearchParams} chosen */
+function monitor(name, set, members, chosen) {
   const asked = chosen.get("state");
-  const found = counts(members.items);
-  const some = members.items.filter((/** @type {any} */ member) => (!asked || member.phase === asked) && meant(chosen, member.machine, howFar(member)));
+  const found = counts(members);
+  const some = members.filter((/** @type {any} */ member) => (!asked || member.phase === asked) && meant(chosen, member.machine, howFar(member)));
   const first = ["bad", "moving", "idle", "good"];
   const order = (/** @type {any} */ member) => first.indexOf(phaseOf(member.phase).mood);
   const listed = [...some].sort((one, other) => order(one) - order(other));
   return [
-    h("h2", {}, "Members ", h("span", { class: "dim" }, String(members.items.length))),
+    h("h2", {}, "Members ", h("span", { class: "dim" }, `${set.in_sync} in sync, ${set.members - set.in_sync} out of sync`)),
     h("div", { class: "counts", role: "group", "aria-label": "States" },
       pressed("state-all", !asked, () => choose({ state: null }), "all"),
       found.map(([phase, count]) => pressed(`state-${phase}`, asked === phase, () => choose({ state: phase }), state(phaseOf(phase)), ` ${count}`))),
     filter(),
-    members.items.length > 12 && h("div", { class: "grid", "aria-hidden": "true" }, some.map((/** @type {any} */ member) => {
+    members.length > 12 && h("div", { class: "grid", "aria-hidden": "true" }, some.map((/** @type {any} */ member) => {
       const phase = phaseOf(member.phase);
       return h("a", { href: memberAt(name, member.machine), tabindex: "-1", class: `cell ${phase.mood}`, title: `${member.machine}: ${phase.word}. ${howFar(member)}` }, phase.sign);
     })),
@@ -113,7 +113,8 @@ function monitor(name, members, chosen) {
       h("a", { href: memberAt(name, member.machine), "data-key": `member-${member.machine}` }, member.machine),
       state(phaseOf(member.phase)),
       member.applied ? `v${member.applied}` : "–",
-      [member.phase === "fetching" && member.total > 0 && [h("progress", { max: member.total, value: member.done ?? 0, "aria-label": "fetched" }), " "], howFar(member)],
+      [member.phase === "fetching" && member.total > 0 && [h("progress", { max: member.total, value: member.done ?? 0, "aria-label": "fetched" }), " "], howFar(member),
+        member.phase === "drifted" && [" · ", h("a", { href: memberAt(name, member.machine) }, "show the edits")]],
       member.at ? time(member.at) : "never",
     ]), "Members", { isFiltered: true }),
     same(`leaseward config monitor ${quoted(name)}`),

@@ -48,18 +48,26 @@ export async function difference(name, from, to, chosen) {
 async function read(name, from, to, policy) {
   const { files } = await ask(`${api(name)}/diff?from=${from}&to=${to}`);
   const shown = [];
-  for (const changed of files) {
-    const why = hidden(changed.old, policy) ?? hidden(changed.new, policy) ?? unreadable(changed);
-    if (why) shown.push({ changed, why });
-    else {
-      const [old, next] = await Promise.all([text(name, from, changed.old), text(name, to, changed.new)]);
-      const bad = old.why ?? next.why;
-      const rows = lines(old.text ?? "", next.text ?? "");
-      const unseen = old.text !== next.text && rows.every((row) => row === null) ? "only the final newline differs" : null;
-      shown.push({ changed, why: bad ?? unseen, rows });
-    }
-  }
+  for (const changed of files) shown.push(await compare(changed, policy, `${api(name)}/versions/${from}`, `${api(name)}/versions/${to}`));
   return shown;
+}
+
+/**
+ * Returns the lines in which a file differs, or why they are not shown.
+ * @param {any} changed
+ * @param {any} policy
+ * @param {string} from the route of a version or a member, which serves the old content
+ * @param {string} to the same for the new content
+ * @returns {Promise<object>}
+ */
+export async function compare(changed, policy, from, to) {
+  const why = hidden(changed.old, policy) ?? hidden(changed.new, policy) ?? unreadable(changed);
+  if (why) return { changed, why };
+  const [old, next] = await Promise.all([text(from, changed.old), text(to, changed.new)]);
+  const bad = old.why ?? next.why;
+  const rows = lines(old.text ?? "", next.text ?? "");
+  const unseen = old.text !== next.text && rows.every((row) => row === null) ? "only the final newline differs" : null;
+  return { changed, why: bad ?? unseen, rows };
 }
 
 /** @param {any} changed */
@@ -72,12 +80,12 @@ function unreadable(changed) {
   return null;
 }
 
-/** @param {string} name @param {string} version @param {any} entry @returns {Promise<{ text?: string, why?: string }>} */
-async function text(name, version, entry) {
+/** @param {string} route @param {any} entry @returns {Promise<{ text?: string, why?: string }>} */
+async function text(route, entry) {
   if (entry?.kind !== "file") return { text: "" };
   const path = entry.path.split("/").map(encodeURIComponent).join("/");
-  const answer = await fetched(`${api(name)}/versions/${version}/files/${path}`);
-  if (!answer.ok) throw new Error(`v${version} ${entry.path}: ${answer.status}`);
+  const answer = await fetched(`${route}/files/${path}`);
+  if (!answer.ok) throw new Error(`${route}/files/${path}: ${answer.status}`);
   const bytes = new Uint8Array(await answer.arrayBuffer());
   if (isSealed(bytes)) return { why: "not shown: encrypted" };
   try {
@@ -89,7 +97,7 @@ async function text(name, version, entry) {
 }
 
 /** @param {any} shown @param {boolean} split */
-function file({ changed, why, rows }, split) {
+export function file({ changed, why, rows }, split) {
   const letter = /** @type {Record<string, string>} */ ({ added: "A added", removed: "D removed", changed: "M changed" })[changed.kind];
   const modes = changed.old?.mode !== changed.new?.mode && changed.old && changed.new ? ` · mode ${changed.old.mode ?? "–"} → ${changed.new.mode ?? "–"}` : "";
   const body = () => (split ? pairs(rows).map(beside) : rows.map(below));

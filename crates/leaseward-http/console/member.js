@@ -3,11 +3,12 @@
 
 import { h, same, table } from "./dom.js";
 import { story } from "./events.js";
+import { localEdits } from "./pages/edits.js";
 import { state } from "./state.js";
 import { link } from "./ui/links.js";
 import { time } from "./ui/time.js";
 import { all, ask } from "./voter.js";
-import { balancer, howFar, phaseOf, quoted, since } from "./words.js";
+import { balancer, howFar, phaseOf, quoted, shownPhase, since } from "./words.js";
 
 const STALE = "consistency=stale";
 
@@ -26,15 +27,16 @@ export async function member(set, machine) {
   const head = h("h1", {}, h("a", { href: `#/config/${encodeURIComponent(set)}`, "data-key": "set" }, `config/${set}`), " on ", link("machine", machine));
   if (!found) return [head, h("p", { class: "notice bad" }, `${machine} is not a member of this set: the machine lacks the required labels or does not exist.`), same("leaseward machine ls")];
   const own = events.items.filter((/** @type {any} */ event) => event.subject === set && event.data.machine === machine);
-  return [head, facts(set, found, own, policy), pane(found, policy), commands(set, found), happened(set, own)];
+  return [head, facts(set, found, own, policy, members.version), pane(found, policy), localEdits(set, found, policy), commands(set, found), happened(set, own)];
 }
 
-/** @param {string} set @param {any} found @param {any[]} own @param {any} policy */
-function facts(set, found, own, policy) {
+/** @param {string} set @param {any} found @param {any[]} own @param {any} policy @param {number} newest */
+function facts(set, found, own, policy, newest) {
+  const phase = phaseOf(shownPhase(found, newest));
   const begun = since(own, found.phase);
   const told = balancer(found, policy);
   const rows = [
-    ["state", [state(phaseOf(found.phase)), ` ${phaseOf(found.phase).means}`]],
+    ["state", [state(phase), ` ${phase.means}`]],
     ["since", begun ? time(begun) : "unknown: the events were compacted, or the member never reported"],
     ["live version", found.applied ? `v${found.applied}` : "none"],
     ["desired version", found.wanted ? `v${found.wanted}` : "no change"],

@@ -2,6 +2,7 @@
 // What goes on now: a strip below every page, and an operation with its steps.
 
 import { h, same, show, table } from "./dom.js";
+import { POLL_MS } from "./read.js";
 import { state } from "./state.js";
 import { link, prose } from "./ui/links.js";
 import { duration, time } from "./ui/time.js";
@@ -19,10 +20,21 @@ const PHASES = {
   superseded: { sign: "–", word: "superseded", mood: "idle", means: "a later request replaced the operation" },
 };
 
+/**
+ * Polls while `isRunning`, because an operation ends without a new revision once its server has stayed up.
+ * @param {string} path
+ * @param {(answer: any) => boolean} isRunning
+ * @returns {Promise<any>}
+ */
+async function askWhile(path, isRunning) {
+  const answer = await ask(path);
+  return isRunning(answer) ? ask(path, POLL_MS) : answer;
+}
+
 /** Rewrites the strip: rollouts on their way, and what somebody asked for and is not so yet. */
 export async function strip() {
   const [operations, sets] = await Promise.all([
-    ask("/v1/operations?consistency=stale&running=true&limit=100"),
+    askWhile("/v1/operations?consistency=stale&running=true&limit=100", (list) => list.items.length > 0),
     ask("/v1/configs?consistency=stale&rolling=true&limit=100"),
   ]);
   const going = [...sets.items.map(rollout), ...operations.items.map(asked)];
@@ -44,7 +56,7 @@ const asked = (one) => h("a", { href: `#/operation/${one.id}`, "data-key": `oper
 
 /** @param {string} id */
 export async function operation(id) {
-  const found = await ask(`/v1/operations/${encodeURIComponent(id)}?consistency=stale`);
+  const found = await askWhile(`/v1/operations/${encodeURIComponent(id)}?consistency=stale`, ({ phase }) => phase === "running");
   const steps = found.steps.map((/** @type {any} */ step) => [time(step.at), prose(step.text, { machine: [found.to] })]);
   return [
     h("h1", {}, `${found.verb} `, prose(found.subject), found.to && [" to ", link("machine", found.to)]),

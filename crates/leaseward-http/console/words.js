@@ -12,12 +12,26 @@ export const PHASES = {
   draining: { sign: "◇", word: "draining", mood: "moving", means: "the member is leaving the load balancer before applying the version" },
   rejected: { sign: "✖", word: "rejected", mood: "bad", means: "the member rejected the version and keeps the previous one" },
   drifted: { sign: "≠", word: "drifted", mood: "bad", means: "the member's files were modified outside Leaseward" },
+  lost: { sign: "✖", word: "lost", mood: "bad", means: "the member's agent is not connected, so its files are unknown" },
+  held: { sign: "○", word: "held", mood: "idle", means: "a pin or a rollout keeps the member on an older version" },
   disabled: { sign: "–", word: "disabled", mood: "idle", means: "an operator disabled sync on the member" },
 };
 
 /** @param {string} phase @returns {Phase} */
 export function phaseOf(phase) {
   return PHASES[phase] ?? { sign: "?", word: phase, mood: "idle", means: "this console does not recognize the state" };
+}
+
+/**
+ * Returns the state under which a member is counted. Only a member that is in sync counts as applied.
+ * @param {Api.Member} member
+ * @param {number} newest the set's newest version
+ * @returns {string}
+ */
+export function shownPhase({ phase, connected, applied }, newest) {
+  if (phase !== "applied") return phase;
+  if (!connected) return "lost";
+  return applied === newest ? phase : "held";
 }
 
 /** @param {number} bytes */

@@ -12,13 +12,13 @@ use crate::browser::Browser;
 use crate::scenario::Scenario;
 
 /// Opens an action's dialog, checks its plan and confirms it. Returns the text of the result.
-async fn act(lab: &Lab, browser: &mut Browser, button: &str, plan: &[&str], outcome: &str) -> String {
+pub(super) async fn act(lab: &Lab, browser: &mut Browser, button: &str, plan: &[&str], outcome: &str) -> String {
     browser.click(lab, button).await;
     browser.until(lab, plan).await;
     confirm(lab, browser, outcome).await
 }
 
-async fn confirm(lab: &Lab, browser: &mut Browser, outcome: &str) -> String {
+pub(super) async fn confirm(lab: &Lab, browser: &mut Browser, outcome: &str) -> String {
     browser.until_true(lab, "document.querySelector('.flow .same') !== null").await;
     let command = browser.evaluate("document.querySelector('.flow .same code').textContent");
     let script = format!("leaseward() {{ \"$0\" \"$@\" --help; }}; {}", command.as_str().expect("a command"));
@@ -73,6 +73,8 @@ async fn servers_are_moved_stopped_started_and_drained_only_as_confirmed() {
     assert_eq!(scenario.machine().await, 1);
     browser.open("#/server/pay");
     browser.click(lab, "Move server/pay").await;
+    browser.until(lab, &["pay moves from m2 to m3"]).await;
+    browser.evaluate("{ const to = document.querySelector('.flow select'); to.value = 'm1'; to.oninput(); }");
     browser.until(lab, &["Nothing was done. LW0413", "m1 is not eligible"]).await;
     assert_eq!(browser.evaluate("document.querySelector('[data-key=confirm]').innerText"), "Plan again");
     browser.open("#/machine/m1");
@@ -143,7 +145,7 @@ async fn only_a_publisher_of_the_set_can_roll_it_back() {
     sign_in(&mut browser, &fs::read_to_string(file("ci")).unwrap()).await;
 
     let plan = ["ci (publisher:ap*)", "⚠ Destructive", "the content of v1 as v3", "app.conf"];
-    assert!(act(&lab, &mut browser, "Roll back config/app to v1", &plan, "● done").await.contains("2/2"));
+    assert!(act(&lab, &mut browser, "Roll back config/app to v1", &plan, "● done").await.contains("live on 2 members"));
     assert_eq!(fs::read_to_string(lab.set_dir(1, "app").join("app.conf")).unwrap(), "one");
     browser.until(&lab, &["console (ci)"]).await;
 

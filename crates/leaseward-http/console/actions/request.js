@@ -1,6 +1,6 @@
-// The console's only writes.
+// The console's only writes, and the read that follows one.
 
-import { authorization } from "../voter.js";
+import { ask, authorization } from "../voter.js";
 
 /** @typedef {{ path: string, body?: object, version?: number }} Write */
 
@@ -40,3 +40,12 @@ export async function post({ path, body, version }, key) {
  * @returns {Promise<Api.Prediction>}
  */
 export const dryRun = (write) => post({ ...write, path: `${write.path}${write.path.includes("?") ? "&" : "?"}dry_run=true` });
+
+/**
+ * Reads the leader's current state. A copy from before the write would show the outcome of an earlier action.
+ * @template T
+ * @param {string} path
+ * @param {Record<string, string>} [query]
+ * @returns {Promise<T>}
+ */
+export const readFresh = (path, query) => ask(query ? `${path}?${new URLSearchParams(query)}` : path, 0);

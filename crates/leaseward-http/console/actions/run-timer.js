@@ -1,15 +1,15 @@
 // The actions that run a timer outside its schedule, and stop a run.
 
 import { h } from "../dom.js";
-import { pathOf, read } from "../read.js";
+import { pathOf } from "../read.js";
 import { ask } from "../voter.js";
 import { quoted } from "../words.js";
 import { actionButton } from "./dialog.js";
-import { dryRun } from "./request.js";
+import { dryRun, readFresh } from "./request.js";
 
 /**
  * @param {string} name
- * @returns {HTMLElement}
+ * @returns {Content}
  */
 export function runTimer(name) {
   const path = pathOf("timers", name);
@@ -35,16 +35,10 @@ export function runTimer(name) {
  * @returns {Promise<import("./dialog.js").Progress>}
  */
 async function attempts(path, id) {
-  /** @type {[Api.Timer, Api.List<Api.Attempt>]} */
-  const [timer, history] = await Promise.all([read(path), read(`${path}/history`)]);
-  const last = [...history.items, timer.running].findLast((attempt) => attempt?.run_id === id);
-  if (!last) return { phase: "running", content: h("p", {}, `Run ${id} has not started. ${timer.waiting_for ?? ""}`) };
-  const content = [
-    h("p", {}, `Run ${id}, attempt ${last.attempt} on ${last.worker}: ${last.result}`),
-    last.output && h("pre", {}, last.output),
-  ];
-  if (last.result === "running" || last.retried) return { phase: "running", content };
-  return { phase: last.result === "succeeded" ? "done" : "failed", content };
+  /** @type {Api.List<Api.Attempt> & { outcome: Api.Outcome }} */
+  const { items, outcome } = await readFresh(`${path}/history`, { run: id });
+  const output = items.findLast((attempt) => attempt.run_id === id)?.output;
+  return { outcome, details: output && h("div", { class: "log", tabindex: 0 }, h("pre", {}, output)) };
 }
 
 /**
@@ -59,14 +53,8 @@ export function stopRun(timer) {
     const write = { path: `${path}/stop?${new URLSearchParams({ run: id })}` };
     await dryRun(write);
     if (!unfinished(await ask(path, 0)).includes(id)) throw new Error(`Run ${id} has already ended.`);
-    const progress = async (/** @type {{ run_id: string | null }} */ stopped) => {
-      if (!stopped.run_id) return { phase: "superseded", content: h("p", {}, `Run ${id} had already ended.`) };
-      /** @type {Api.Timer} */
-      const { running, last } = await read(path, 0);
-      if (running?.run_id === id) return { phase: "running", content: h("p", {}, `Run ${id} is stopping on ${running.worker}.`) };
-      const isLost = last?.run_id === id && last.result === "lost";
-      return { phase: "done", content: h("p", {}, `Run ${id} ${isLost ? "is lost, and may run until it is fenced" : "has ended"}.`) };
-    };
+    /** @type {() => Promise<import("./dialog.js").Progress>} */
+    const progress = () => readFresh(`${path}/history`, { stopped: id });
     const content = h("p", {}, `Stops run ${id}. It is not retried, and the schedule continues.`);
     return { content, command: `leaseward timer stop ${quoted(timer.name)} --run ${quoted(id)}`, write, progress };
   };

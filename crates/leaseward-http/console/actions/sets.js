@@ -2,12 +2,11 @@
 
 import { h } from "../dom.js";
 import { pathOf } from "../read.js";
-import { share } from "../state.js";
-import { link } from "../ui/links.js";
+import { links } from "../ui/links.js";
 import { all, ask } from "../voter.js";
-import { howFar, quoted } from "../words.js";
+import { quoted } from "../words.js";
 import { actionButton } from "./dialog.js";
-import { dryRun } from "./request.js";
+import { dryRun, readFresh } from "./request.js";
 
 const ITEMS_MAX = 20;
 
@@ -23,13 +22,13 @@ function shortList(items) {
 /**
  * @param {string} set
  * @param {number} to
- * @returns {HTMLElement}
+ * @returns {Content}
  */
 export function rollBack(set, to) {
   const path = pathOf("configs", set);
   return actionButton({
     verb: "Roll back", subject: `config/${set} to v${to}`, set, input: { label: "message", initial: `back to v${to}` },
-    danger: "The members replace their files, including edits made by hand, and run the set's reload hook.",
+    danger: "The members replace their files, and run the set's reload hook.",
     plan: async (message) => {
       /** @type {Api.ConfigSet} */
       const { version, members } = await ask(path, 0);
@@ -40,11 +39,30 @@ export function rollBack(set, to) {
       const content = [
         h("p", {}, `Publishes the content of v${to} as v${version + 1}. Members: ${members}. Changed paths: ${files.length}.`),
         shortList(files.map((file) => [`${file.kind} `, h("code", {}, file.path)])),
+        await localEdits(set, files.length > 0),
       ];
       const command = `leaseward config rollback ${quoted(set)} --to ${to} -m ${quoted(message)}`;
-      return { content, command, write, progress: (/** @type {{ version: number }} */ made) => rollout(path, made.version) };
+      const progress = (/** @type {{ version: number }} */ made) => rollout(path, made.version);
+      return { content, isHarmless: files.length === 0, command, write, progress };
     },
   });
+}
+
+/**
+ * Says what a new version does to the edits that were made by hand. A member installs only a version with new content.
+ * @param {string} set
+ * @param {boolean} hasNewContent
+ * @returns {Promise<Content>}
+ */
+async function localEdits(set, hasNewContent) {
+  /** @type {Api.List<Api.Member>} */
+  const { items } = await all(`${pathOf("configs", set)}/members?consistency=stale`);
+  const edited = items.filter((member) => member.phase === "drifted" && !member.pinned).map((member) => member.machine);
+  const effect = hasNewContent
+    ? " are replaced. Each member keeps a copy."
+    : ` stay, because the content does not change. To discard them, run leaseward config sync ${quoted(set)}.`;
+  const more = edited.length > ITEMS_MAX ? ` and ${edited.length - ITEMS_MAX} more` : "";
+  return edited.length > 0 && h("p", { class: "notice" }, "The edits made by hand on ", links("machine", edited.slice(0, ITEMS_MAX)), more, effect);
 }
 
 /**
@@ -61,7 +79,7 @@ export function rolloutActions(set, { version, base, halted }) {
     /** @type {Api.ConfigSet} */
     const { rollout: now } = await ask(path, 0);
     if (now?.version !== version) throw new Error(`The ${subject} has ended.`);
-    const progress = (/** @type {Api.ConfigSet} */ after) => rollout(path, after.version, action === "resume" ? now.failed : []);
+    const progress = (/** @type {Api.ConfigSet} */ after) => rollout(path, after.version);
     return { content: describe(now), command: `leaseward config rollout ${quoted(set)} ${action}`, write, progress };
   };
   return [
@@ -82,22 +100,6 @@ export function rolloutActions(set, { version, base, halted }) {
 /**
  * @param {string} path
  * @param {number} version
- * @param {string[]} [ignored] members that the rollout does not wait for
  * @returns {Promise<import("./dialog.js").Progress>}
  */
-async function rollout(path, version, ignored = []) {
-  /** @type {[Api.ConfigSet, Api.List<Api.Member>]} */
-  const [set, { items }] = await Promise.all([ask(path, 0), all(`${path}/members?consistency=stale`)]);
-  const behind = items.filter((member) => member.applied !== version || member.phase !== "applied");
-  const awaited = behind.filter((member) => member.connected && !member.pinned && member.phase !== "disabled")
-    .filter((member) => !ignored.includes(member.machine));
-  const content = [
-    h("p", {}, `v${version} is applied on `, share(items.length - behind.length, items.length)),
-    set.rollout?.halted && h("p", { class: "notice bad" }, `The rollout is halted: ${set.rollout.halted}`),
-    shortList(behind.map((member) => [link("machine", member.machine), `: ${member.phase} ${howFar(member)}`])),
-  ];
-  if (set.version > version) return { phase: "superseded", content };
-  if (awaited.length === 0) return { phase: "done", content };
-  const isRejected = awaited.every((member) => member.phase === "rejected" && member.version === version);
-  return { phase: isRejected || set.rollout?.halted ? "failed" : "running", content };
-}
+const rollout = (path, version) => readFresh(`${path}/members`, { version: String(version), limit: "1" });

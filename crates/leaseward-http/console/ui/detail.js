@@ -47,8 +47,14 @@ export function explanation(found, mood, names) {
       h("strong", {}, prose(found.sentence, names)),
       h("ul", {}, found.because.map((cause) => h("li", {}, prose(cause, names))))),
     facts.length > 0 && table([["about"], ["finding", "text"]], facts, "Findings"),
-    found.do.map((hint) => same(hint.command, `${DESTRUCTIVE.test(hint.command) ? "⚠ destructive: " : ""}${hint.why}`)));
+    found.do.map(suggestion));
 }
+
+/**
+ * @param {{ command: string, why: string }} hint
+ * @returns {HTMLElement}
+ */
+export const suggestion = ({ command, why }) => same(command, `${DESTRUCTIVE.test(command) ? "⚠ destructive: " : ""}${why}`);
 
 /**
  * @param {Api.Event[]} events oldest first
