@@ -410,6 +410,40 @@ impl Event {
         }
     }
 
+    /// Returns the server that it happened to, if it is an event of a server.
+    #[must_use]
+    pub fn server(&self) -> Option<&ServerName> {
+        match self {
+            Self::ServerDefined { server, .. }
+            | Self::ServerRemoved { server }
+            | Self::ServerWanted { server, .. }
+            | Self::ServerAssigned { server, .. }
+            | Self::ServerReported { server, .. }
+            | Self::ServerExpired { server, .. }
+            | Self::ServerFenced { server, .. }
+            | Self::ServerStopped { server, .. }
+            | Self::ServerMoving { server, .. }
+            | Self::ServerPaused { server, .. }
+            | Self::ServerPrepared { server, .. }
+            | Self::ServerFailed { server, .. } => Some(server),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a failover of its server is over with this event: the next instance runs, has failed, or is no
+    /// longer wanted.
+    #[must_use]
+    pub fn ends_failover(&self) -> bool {
+        matches!(
+            self,
+            Self::ServerReported { status: ServerStatus::Running { .. } | ServerStatus::Restarting { .. }, .. }
+                | Self::ServerStopped { .. }
+                | Self::ServerFailed { .. }
+                | Self::ServerWanted { wanted: Wanted::Stopped, .. }
+                | Self::ServerRemoved { .. }
+        )
+    }
+
     /// Returns the name of the object it happened to.
     #[must_use]
     pub fn subject(&self) -> String {

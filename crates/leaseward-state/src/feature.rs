@@ -142,6 +142,12 @@ pub(crate) const GATEWAYS: u32 = 31;
 /// A timer may have an `env_file`, and need config sets. Agents serve the logs of timers.
 pub const TIMER_FILES: u32 = 31;
 
+/// A client's session records the host that opened it.
+pub(crate) const SESSION_HOSTS: u32 = 31;
+
+/// A server's restarts are counted across machines, and failovers outlast the other events.
+pub(crate) const CRASH_LOOPS: u32 = 31;
+
 /// A node holds an idle agent's `MachinePoll` for a minute. This depends on the node's level, not on the cluster's.
 pub const IDLE_MACHINE_POLL: u32 = 31;
 

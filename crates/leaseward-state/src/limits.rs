@@ -82,6 +82,9 @@ pub const HOOK_MS_MAX: u64 = 60 * 60_000;
 /// Events in the event history, across all objects: two megabytes at 200 bytes each.
 pub const EVENT_HISTORY_MAX: usize = 10_000;
 
+/// Events of failovers that are kept after they have left the event history: those of about 200 failovers.
+pub(crate) const FAILOVER_EVENTS_MAX: usize = 1_000;
+
 /// Failures of one server that are recorded, newest last.
 pub const FAILURES_KEPT_MAX: usize = 32;
 

@@ -72,7 +72,7 @@ pub use kind::{CheckContext, OcfResource, Reload, ServerKind};
 pub use marks::{HeldMounts, ServerCommand};
 pub use poll::TeardownPoll;
 pub use proof::{StuckInstance, fence_error, grace_runs, server_grace_ms, stuck_instance};
-pub use query::{is_pruned, is_serving, resumes_on};
+pub use query::{is_pruned, is_serving, restart_count, resumes_on};
 pub use rearrange::{Departure, PlannedMove, Rearrange, Violation};
 pub use retry::Retrying;
 pub use retry::query::{failure_budget, failure_of, has_failure_limit, is_retried, retrying};

@@ -83,7 +83,7 @@ async fn a_lost_quorum_is_logged_announced_and_in_the_history() {
     site.until("grep 'lost its quorum' log/m1; grep 'stopping the server' log/m1").await;
     tokio::time::sleep(std::time::Duration::from_secs(10)).await;
     site.start("n1");
-    site.until("leaseward server history pay | grep 'out of service about .* had no quorum for'").await;
+    site.until("leaseward server history pay | grep 'no quorum.*; out of service about .* had no quorum for'").await;
     let outage = site.works("leaseward api GET /v1/servers/pay/history");
     let outage = serde_json::from_str::<Value>(&outage).unwrap()["items"][0]["out_of_service"].take();
     assert!(

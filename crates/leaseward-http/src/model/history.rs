@@ -16,13 +16,19 @@ pub struct History {
     pub items: Vec<Incident>,
 }
 
-/// One interruption of a server.
+/// One interruption of a server. A crash loop is one incident, on however many machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Incident {
     /// The revision at which the incident began.
     pub revision: StringU64,
-    /// The cause, as named in events, such as `machine_lost`.
+    /// The cause: `start_failed`, `no_quorum`, or as named in events, such as `machine_lost` or `crashed`.
     pub cause: String,
+    /// How often the server crashed or failed to start during the incident.
+    #[serde(default)]
+    pub failures: u32,
+    /// The reason for the latest of those failures.
+    #[serde(default)]
+    pub last_failure: Option<String>,
     /// The server's machine before the incident.
     pub from: Option<String>,
     /// The server's machine after the incident.
@@ -38,9 +44,12 @@ pub struct Incident {
     pub bound: Option<Duration>,
     /// The actual time from the last renewal until the server was reassigned.
     pub took: Option<Duration>,
+    /// How far `took` exceeds `bound`. Null unless that is more than one second, which is allowed for the commits.
+    #[serde(default)]
+    pub late: Option<Duration>,
     /// A one-sentence summary.
     pub sentence: String,
-    /// The incident's phases, in order.
+    /// The incident's phases, in order. In a long crash loop, one phase stands for those in the middle.
     pub phases: Vec<Phase>,
 }
 
@@ -63,7 +72,7 @@ pub struct Timeline {
 pub enum IncidentOutcome {
     /// A move was requested, and the server still runs.
     Pending,
-    /// The server is out of service.
+    /// The server is out of service, or has crashed repeatedly and not stayed up since.
     Ongoing,
     /// The server passed its health check again.
     Recovered,
@@ -89,7 +98,7 @@ pub struct TimelineList {
 pub struct Phase {
     /// `no_quorum`, `last_renewal`, `suspect`, `asked`, `crashed`, `unhealthy`, `suspended`,
     /// `stopping`, `stopped`, `expired`, `fenced`, `decided`,
-    /// a step of preparation such as `mount` or `address`, `exec`, `ready`, `failed`.
+    /// a step of preparation such as `mount` or `address`, `exec`, `ready`, `failed`, `repeated`.
     pub name: String,
     /// Start time of the phase.
     pub at: Time,

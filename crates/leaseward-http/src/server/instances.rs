@@ -2,7 +2,7 @@
 
 use leaseward_core::internal::problems::halt;
 use leaseward_failover::{InstanceRollout, InstanceSet};
-use leaseward_state::server::{Server, Wanted, is_serving};
+use leaseward_state::server::{Server, Wanted, is_serving, restart_count};
 use leaseward_state::text::counted;
 use leaseward_state::{Refusal, ServerName, State};
 
@@ -23,11 +23,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         phase,
         status,
         paused: pauses.and_then(|all| all.first().copied()).map(Into::into).or(shown.paused),
-        restarts: set
-            .rows
-            .iter()
-            .filter_map(|(_, server, _)| Some(server.assignment()?.restarts))
-            .fold(0, u32::saturating_add),
+        restarts: set.rows.iter().map(|row| restart_count(state, row.0)).fold(0, u32::saturating_add),
         instances: set.rows.iter().map(|row| row.0.to_string()).collect(),
         ..shown
     }

@@ -105,7 +105,7 @@ pub struct Server {
     pub pid: Option<u32>,
     /// Time of the assignment.
     pub since: Option<Time>,
-    /// Number of in-place restarts since the assignment.
+    /// Number of restarts: in place, and on any machine after a failure. A start, a move or a failover resets it.
     pub restarts: u32,
     /// The failover target that is being prepared while the server's machine is unreachable.
     pub heir: Option<FailoverTarget>,

@@ -4,7 +4,7 @@ use leaseward_core::internal::problems::is_reported_failed;
 pub(crate) use leaseward_core::internal::problems::{link_outage, status_text as status};
 use leaseward_state::server::{
     FailoverTarget, FenceCapability, Placement, Readiness, Server, ServerStatus, Wanted, failure_of, is_pruned,
-    retrying, server_grace_ms,
+    restart_count, retrying, server_grace_ms,
 };
 use leaseward_state::standby::CheckKind;
 use leaseward_state::{MachineName, ServerName, State};
@@ -120,7 +120,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         status: status_text,
         pid,
         since: assignment.map(|assignment| assignment.at.into()),
-        restarts: assignment.map_or(0, |assignment| assignment.restarts),
+        restarts: restart_count(state, name),
         heir: server.failover_target().map(failover_target),
         standbys: super::standby::results(state, CheckKind::Standby, name),
         preferences: super::standby::results(state, CheckKind::Preference, name),

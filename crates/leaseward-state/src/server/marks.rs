@@ -6,7 +6,7 @@ use super::{FloatingAddress, ServerStatus};
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Document, document};
 use crate::failure::Failure;
-use crate::feature::{ADDRESS_CHANGES, HELD_MOUNTS, PROBLEMS, PROOFS, RETRIES, SHARED_HOSTS};
+use crate::feature::{ADDRESS_CHANGES, CRASH_LOOPS, HELD_MOUNTS, PROBLEMS, PROOFS, RETRIES, SHARED_HOSTS};
 use crate::name::{MachineName, ServerName};
 use crate::session::BootId;
 use crate::token::{FencingToken, SessionId, Term};
@@ -31,6 +31,8 @@ document! {
         pub(super) fence_error: Option<Failure> = since PROOFS,
         /// Set once its latest instance changes addresses in place: those that it may have yet to claim or to release.
         pub(super) unconfirmed_addresses: Option<Vec<FloatingAddress>> = since ADDRESS_CHANGES,
+        /// The runs of its latest ended instances, as long as each of those instances ended by a failure.
+        pub(super) failed_runs: u32 = since CRASH_LOOPS,
     }
 }
 

@@ -191,3 +191,14 @@ pub fn resumes_on<'a>(state: &'a State, name: &ServerName) -> Option<&'a Machine
     let is_current = server.last_token?.generation() == state.generation();
     server.last_machine.as_ref().filter(|_| is_interrupted && is_current && !marks.is_some_and(|marks| marks.is_idle))
 }
+
+/// Returns how often a server has been restarted: in place, and on any machine after a failure.
+#[must_use]
+pub fn restart_count(state: &State, name: &ServerName) -> u32 {
+    let failed_runs = state.servers.marks.get(name).map_or(0, |marks| marks.failed_runs);
+    match state.server(name).and_then(Server::assignment) {
+        Some(at) => failed_runs.saturating_add(at.restarts),
+        // No run has followed the last one yet.
+        None => failed_runs.saturating_sub(1),
+    }
+}

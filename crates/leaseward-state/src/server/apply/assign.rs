@@ -4,7 +4,7 @@
 
 use super::failover_target::wake_failover_target;
 use super::group::restart_dependents;
-use super::{held_mounts, marks, reports, require_server, retry, set_placement, store_server};
+use super::{edit_marks, held_mounts, marks, reports, require_server, retry, set_placement, store_server};
 use crate::command::{Assign, Outcome, Reply};
 use crate::event::Event;
 use crate::failure::Failure;
@@ -17,7 +17,7 @@ use crate::notify::moves::notify_move;
 use crate::refusal::{Refusal, not_found};
 use crate::server::held_mounts::query::held_on;
 use crate::server::proof::check_grace;
-use crate::server::{Assignment, FenceCapability, FenceProof, Placement, Server, ServerStatus, Wanted};
+use crate::server::{Assignment, Cause, FenceCapability, FenceProof, Placement, Server, ServerStatus, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
 
@@ -78,6 +78,10 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
 
     store_server(state, &assign.server, server);
     marks::clear_instance(state, &assign.server);
+    // An operator's start or the loss of a machine begins a new count of restarts.
+    if matches!(assign.cause, Cause::Started | Cause::MachineLost | Cause::MachineRestarted) {
+        edit_marks(state, &assign.server, |marks| marks.failed_runs = 0);
+    }
     state.machines.orders_changed(&assign.machine, state.revision());
     events.push(Event::ServerAssigned {
         server: assign.server.clone(),

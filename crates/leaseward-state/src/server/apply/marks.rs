@@ -1,12 +1,12 @@
 //! Records why an instance has stopped, and what it may have left behind.
 
 use super::edit_marks;
-use crate::feature::{PROOFS, SHARED_HOSTS};
+use crate::feature::{CRASH_LOOPS, PROOFS, SHARED_HOSTS};
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::server::marks::ServerMarks;
 use crate::server::survivor::Survivor;
-use crate::server::{IdleCause, Placement, ServerSpec, ServerStatus};
+use crate::server::{Assignment, IdleCause, Placement, Server, ServerSpec, ServerStatus};
 use crate::state::State;
 
 impl DocRow for ServerMarks {
@@ -29,6 +29,17 @@ pub(super) fn mark_idle(state: &mut State, name: &ServerName, status: &ServerSta
 pub(super) fn mark_interrupted(state: &mut State, name: &ServerName) {
     if state.feature_level() >= SHARED_HOSTS {
         edit_marks(state, name, |marks| marks.is_interrupted = true);
+    }
+}
+
+/// Carries the restarts of an instance over to the next one, if its last run has failed.
+pub(super) fn count_runs(state: &mut State, name: &ServerName, server: &Server, ended: &Assignment) {
+    let has_failed = server.failures.last().is_some_and(|it| (it.token, it.attempt) == (ended.token, ended.restarts));
+    if state.feature_level() >= CRASH_LOOPS {
+        let runs = ended.restarts.saturating_add(1);
+        edit_marks(state, name, |marks| {
+            marks.failed_runs = if has_failed { marks.failed_runs.saturating_add(runs) } else { 0 };
+        });
     }
 }
 

@@ -4,7 +4,7 @@
 //! - A report applies only to the instance that its fencing token identifies.
 //! - A failure is counted once, however often it is reported.
 
-use super::marks::{mark_idle, mark_interrupted, mark_stuck};
+use super::marks::{count_runs, mark_idle, mark_interrupted, mark_stuck};
 use super::retry::{keep_latest_failures, record_failure, record_run};
 use super::{edit_marks, require_server, set_placement, store_server, truncate};
 use crate::command::{Outcome, Reply, ServerReport};
@@ -217,6 +217,8 @@ fn record_stop(
     if reason.is_none() && server.wanted == Wanted::Running && assignment.moving.is_none() {
         mark_interrupted(state, name);
     }
+
+    count_runs(state, name, &server, &assignment);
 
     // A server that cannot start after a move returns to the machine where it worked.
     let rollback = assignment.back_to.clone().filter(|_| reason.is_some());
