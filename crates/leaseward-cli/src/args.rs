@@ -436,11 +436,11 @@ pub(crate) struct EventsArguments {
     /// Show only events after this revision.
     #[arg(long)]
     pub(crate) after: Option<u64>,
-    /// Show only events since this time: an age such as 10m, or a timestamp such as 2026-11-21T14:02:00Z
-    #[arg(long, value_name = "TIME", value_parser = crate::timestamp::parse)]
+    /// Show only events since this time: an age such as 10m, or a UTC date or time such as 2026-11-21T14:02:00Z
+    #[arg(long, value_name = "TIME", value_parser = Time::parse_input)]
     pub(crate) since: Option<Time>,
-    /// Show only events before this time: an age such as 10m, or a timestamp such as 2026-11-21T14:02:00Z
-    #[arg(long, value_name = "TIME", value_parser = crate::timestamp::parse, conflicts_with = "follow")]
+    /// Show only events before this time: an age such as 10m, or a UTC date or time such as 2026-11-21T14:02:00Z
+    #[arg(long, value_name = "TIME", value_parser = Time::parse_input, conflicts_with = "follow")]
     pub(crate) until: Option<Time>,
 }
 

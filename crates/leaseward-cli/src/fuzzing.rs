@@ -9,7 +9,7 @@ use crate::commands::remote::settings::RemoteSettings;
 use crate::output::printer::Output;
 use crate::output::{escape, password};
 use crate::settings::{Settings, agent, file};
-use crate::{commands, config, kv, timestamp};
+use crate::{commands, config, kv};
 
 /// Validates an uncompressed tar file.
 pub fn tar_file(bytes: &[u8]) -> bool {
@@ -55,7 +55,7 @@ pub fn argument(text: &str) -> bool {
         Route::explanation(text).is_ok(),
         Route::file("app", 1, text).is_ok(),
         Route::typed(text).is_ok(),
-        timestamp::parse(text).is_ok(),
+        leaseward_http::model::Time::parse_input(text).is_ok(),
     ];
     accepted.contains(&true)
 }

@@ -34,7 +34,6 @@ mod spec_machines;
 mod spec_secrets;
 mod telemetry;
 mod timer;
-mod timestamp;
 mod unfinished;
 mod value;
 #[cfg(test)]

@@ -6,8 +6,6 @@ mod args;
 #[path = "../support/binary.rs"]
 mod binary;
 mod fake;
-#[path = "../../src/timestamp.rs"]
-mod timestamp;
 #[path = "../../src/value.rs"]
 #[allow(dead_code, reason = "as above")]
 mod value;

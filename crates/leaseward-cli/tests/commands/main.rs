@@ -8,8 +8,6 @@ mod binary;
 #[path = "../support/cluster.rs"]
 mod cluster;
 mod redact;
-#[path = "../../src/timestamp.rs"]
-mod timestamp;
 #[path = "../../src/value.rs"]
 #[allow(dead_code, reason = "as above")]
 mod value;

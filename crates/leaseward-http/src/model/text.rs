@@ -6,6 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use jiff::Timestamp;
+use jiff::tz::Offset;
 use leaseward_core::internal::problems::duration_text;
 use leaseward_state::value;
 use serde::de::{Error, Visitor};
@@ -87,6 +88,31 @@ impl Time {
     #[must_use]
     pub fn from_unix_millis(millis: u64) -> Self {
         Self(i64::try_from(millis).unwrap_or(i64::MAX))
+    }
+
+    /// Parses a time that a person typed or copied: an age such as `10m`, which counts from this machine's clock, or a
+    /// date with an optional time. Without an offset, that is in UTC, like every time that Leaseward prints.
+    ///
+    /// # Errors
+    /// A description of the accepted forms.
+    pub fn parse_input(text: &str) -> Result<Self, String> {
+        Self::parse_at(leaseward_raft::runtime::clock::wall_millis(), text.trim())
+    }
+
+    fn parse_at(now_ms: u64, text: &str) -> Result<Self, String> {
+        if let Ok(age) = value::duration(text) {
+            return Ok(Self::from_unix_millis(now_ms.saturating_sub(Duration::from(age).millis())));
+        }
+        // A civil time would ignore the name of a zone in brackets.
+        let civil = text.strip_suffix("UTC").or(text.strip_suffix("utc")).unwrap_or(text).trim_end();
+        let in_utc = || Offset::UTC.to_timestamp(civil.parse().ok().filter(|_| !text.contains('['))?).ok();
+        let time = civil.parse::<Timestamp>().ok().or_else(in_utc);
+        time.map(|time| Self(time.as_millisecond())).ok_or_else(|| {
+            format!(
+                "`{text}` is not a time: give an age such as 10m, a date such as 2026-11-21, or a time such as \
+                 2026-11-21 14:02:00 UTC or 2026-11-21T15:02:00+01:00"
+            )
+        })
     }
 
     /// Returns the milliseconds since 1970.
@@ -219,6 +245,27 @@ mod tests {
         }
         for bad in ["", "3", "s", "-3s", "3x", "99999999999999999999s", "300000000000d"] {
             assert!(bad.parse::<Duration>().is_err(), "{bad:?} was accepted");
+        }
+    }
+
+    #[test]
+    fn input_may_be_an_age_or_any_time_that_is_printed() {
+        for (text, time) in [
+            ("1h", "1970-01-01T23:00:00.000Z"),
+            ("9d", "1970-01-01T00:00:00.000Z"),
+            ("2027-01-08", "2027-01-08T00:00:00.000Z"),
+            ("2027-01-08 18:30", "2027-01-08T18:30:00.000Z"),
+            ("2027-01-08 18:30:00 UTC", "2027-01-08T18:30:00.000Z"),
+            ("2027-01-08T18:30:00.121Z", "2027-01-08T18:30:00.121Z"),
+            ("2027-01-08T18:30Z", "2027-01-08T18:30:00.000Z"),
+            ("2027-01-08 19:30:00+01:00", "2027-01-08T18:30:00.000Z"),
+            ("20270108T183000Z", "2027-01-08T18:30:00.000Z"),
+        ] {
+            assert_eq!(Time::parse_at(86_400_000, text).unwrap().to_string(), time, "{text}");
+        }
+        for bad in ["", "10", "UTC", "yesterday", "2027-02-30", "2027-01-08 18:30 JST", "2027-01-08T18:30[Asia/Tokyo]"]
+        {
+            assert!(Time::parse_at(0, bad).unwrap_err().contains("such as 10m"), "{bad:?}");
         }
     }
 

@@ -67,12 +67,13 @@ pub(crate) struct EventParams {
     /// Return the newest events before this revision, to page backwards. Lists only.
     #[serde(default)]
     before: Option<StringU64>,
-    /// Return only events at or after this time, by the proposer's clock. Lists only.
+    /// Return only events at or after this time, by the proposer's clock: RFC 3339, a date with an optional time in UTC,
+    /// or an age such as `10m`. Lists only.
     #[serde(default)]
-    since: Option<Time>,
-    /// Return only events before this time. Lists only.
+    since: Option<String>,
+    /// Return only events before this time, in the forms of `since`. Lists only.
     #[serde(default)]
-    until: Option<Time>,
+    until: Option<String>,
     /// How long to wait if no event matches yet. Lists only.
     #[serde(default)]
     wait: Option<Duration>,
@@ -102,7 +103,13 @@ impl Filter {
         if let Some(unknown) = kinds.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
             return Err(suggest::unknown_word("event kind", unknown, &KINDS).into());
         }
-        let (since, until) = (params.since.map(Into::into), params.until.map(Into::into));
+        let time = |name: &str, text: Option<&str>| {
+            let parsed = text.map(Time::parse_input).transpose();
+            parsed
+                .map(|time| time.map(UnixMillis::from))
+                .map_err(|why| Fault::from(problem::invalid(format!("{name}: {why}"))))
+        };
+        let (since, until) = (time("since", params.since.as_deref())?, time("until", params.until.as_deref())?);
         Ok(Self { kinds, prefix: params.prefix.clone(), since, until })
     }
 
