@@ -177,6 +177,7 @@ impl Api {
 
         let (opens_session, is_note) = (command.opens_session(), matches!(command, Command::Note(_)));
         let command = self.replica.authorized(command, write.credential(), || self.principal(write));
+        let command = command.with_host(self.local_state().feature_level(), || write.source.host(&self.shared.name));
         let request = Request { key: write.key(step), named: write.is_named(), command };
         let committed =
             self.replica.propose(request).await.map_err(|error| Fault::from(problem::of_not_committed(&error)))?;

@@ -38,6 +38,7 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName, leas
         name: name.to_string(),
         state: if grant.is_some() { model::LeaseState::Held } else { model::LeaseState::Delayed },
         holder,
+        host: grant.and_then(|grant| state.session_host(grant.session)).map(ToOwned::to_owned),
         session: grant.map(|grant| grant.session.into()),
         token: token.into(),
         ttl: session.map(|session| Duration::from_millis(session.ttl_ms)),

@@ -140,7 +140,7 @@ fn commands() {
         NoteVoters { .. }, Suspect { .. }, Prepare { .. }, ReportPrepared { .. }, PutSet { .. }, PinSet { .. }, Resync { .. },
         SteerRollout { .. }, StepRollout { .. }, ReportProgram { .. }, ChangeToken { .. }, ReportSyncUnder { .. },
         As { .. }, Tls(_), Note(_), ReportNetwork { .. }, Service(_), Timer(_), LabelMachine { .. },
-        Authorized { .. }, Named(_), Extended { .. });
+        Authorized { .. }, Named(_), Extended { .. }, FromHost { .. });
     check("request", &samples::requests());
 }
 

@@ -42,7 +42,7 @@ use crate::server::apply::{pause_server, restart_server, set_wanted};
 use crate::service::ServiceAction;
 use crate::service::apply::apply_service;
 use crate::service::apply::rounds::apply_replica;
-use crate::session::apply::{acquire_opening, close_sessions, end_session, open_session};
+use crate::session::apply::{acquire_opening, close_sessions, end_session, open_session, record_host};
 use crate::shares::{check_shares, has_shares};
 use crate::standby::apply::report_standby;
 use crate::state::{CAPABILITIES, State};
@@ -55,11 +55,10 @@ use crate::token::{Revision, SessionId, Term};
 pub(crate) fn execute(state: &mut State, entry: &Entry, events: &mut Vec<Event>) -> Reply {
     let command = &entry.request.command;
     let outcome = match command {
-        // The entry's own time: below level 23, the state's stays ahead after one fast clock.
-        Command::Authorized { principal, credential, command: inner } => check_feature_level(state, command)
-            .and_then(|()| state.check_caller(principal, credential, inner, entry.at))
-            .and_then(|()| apply_as(state, principal, inner, entry.term, events)),
-        _ => dispatch(state, command, entry.term, events),
+        Command::FromHost { host, command: inner } => check_feature_level(state, command)
+            .and_then(|()| apply_for_caller(state, inner, entry, events))
+            .inspect(|_| record_host(state, host)),
+        _ => apply_for_caller(state, command, entry, events),
     };
     let reply = outcome.unwrap_or_else(Reply::Refused);
 
@@ -72,6 +71,16 @@ pub(crate) fn execute(state: &mut State, entry: &Entry, events: &mut Vec<Event>)
         command.name()
     );
     reply
+}
+
+fn apply_for_caller(state: &mut State, command: &Command, entry: &Entry, events: &mut Vec<Event>) -> Outcome {
+    match command {
+        // The entry's own time: below level 23, the state's stays ahead after one fast clock.
+        Command::Authorized { principal, credential, command: inner } => check_feature_level(state, command)
+            .and_then(|()| state.check_caller(principal, credential, inner, entry.at))
+            .and_then(|()| apply_as(state, principal, inner, entry.term, events)),
+        _ => dispatch(state, command, entry.term, events),
+    }
 }
 
 fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<Event>) -> Outcome {
@@ -142,7 +151,9 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
         Command::ReportProgram { session, step, report } => report_program(state, *session, *step, report, events),
         Command::ChangeToken { name, token, by } => change_token(state, name, token.as_deref(), by, events),
         Command::As { principal, command } => apply_as(state, principal, command, term, events),
-        Command::Authorized { .. } => Err(Refusal::Denied("a command has one principal".into())),
+        Command::Authorized { .. } | Command::FromHost { .. } => {
+            Err(Refusal::Denied("a command has one principal".into()))
+        }
         Command::Named(command) => match command.get()? {
             NamedCommand::Disks(report) => report_disks(state, report),
             NamedCommand::SetPlaces(report) => crate::config::apply::places::report_places(state, report),

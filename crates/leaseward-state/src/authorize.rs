@@ -158,7 +158,9 @@ impl State {
     /// [`Refusal::Denied`].
     pub fn authorize(&self, principal: &Principal, command: &Command) -> Result<(), Refusal> {
         let rule = match principal {
-            _ if matches!(command, Command::As { .. } | Command::Authorized { .. }) => "a command has one principal",
+            _ if matches!(command, Command::As { .. } | Command::Authorized { .. } | Command::FromHost { .. }) => {
+                "a command has one principal"
+            }
             Principal::Member(_) if !self.allows(principal, command) => "a member acts only for its own machine",
             Principal::Program(_) if !self.allows(principal, command) => {
                 "a program acts only within its token's roles, and on its own sessions"
@@ -290,7 +292,11 @@ impl State {
                 sets.iter().map(|publish| Permission::Publish(publish.set.clone())).collect()
             }
             Command::SteerRollout { set, .. } | Command::Resync { set, .. } => vec![Permission::Publish(set.clone())],
-            Command::ChangeToken { .. } | Command::Tls(_) | Command::As { .. } | Command::Authorized { .. } => {
+            Command::ChangeToken { .. }
+            | Command::Tls(_)
+            | Command::As { .. }
+            | Command::Authorized { .. }
+            | Command::FromHost { .. } => {
                 vec![Permission::Administer]
             }
             Command::Atomic { commands, .. } => commands.iter().flat_map(|part| self.needs(part)).collect(),

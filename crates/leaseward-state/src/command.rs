@@ -505,6 +505,15 @@ pub enum Command {
         /// The added settings.
         extension: Doc<Extension>,
     },
+    /// Records where the client of a new session connects from. Only nodes may propose it, around all other wrappers.
+    #[doc(hidden)]
+    FromHost {
+        /// The client's IP address, or the name of the node on whose host it runs.
+        host: String,
+        /// The command that opens the session.
+        #[serde(deserialize_with = "crate::nested::bounded")]
+        command: Box<Self>,
+    },
 }
 
 /// The result of applying a command.
@@ -556,6 +565,18 @@ impl Command {
     #[must_use]
     pub fn authorized(self, principal: Principal, credential: Credential) -> Self {
         Self::Authorized { principal, credential, command: Box::new(self) }
+    }
+
+    /// Returns the command so that a session which it opens records its client's host, if the cluster can store that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_host(self, feature_level: u32, host: impl FnOnce() -> Option<String>) -> Self {
+        // An agent's session names its machine already.
+        let is_recorded = feature_level >= crate::feature::SESSION_HOSTS && self.opens_client_session();
+        match is_recorded.then(host).flatten() {
+            Some(host) => Self::FromHost { host, command: Box::new(self) },
+            None => self,
+        }
     }
 
     /// Returns a put that also replaces the object's `stored` extension with `added`. If neither has a setting, the put

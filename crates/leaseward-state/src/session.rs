@@ -14,6 +14,8 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use crate::audit::Principal;
+use crate::doc::document;
+use crate::feature::SESSION_HOSTS;
 use crate::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use crate::name::{LeaseName, MachineName};
 use crate::refusal::Refusal;
@@ -111,12 +113,20 @@ impl Incarnation {
     }
 }
 
+document! {
+    /// Where a client's session was opened.
+    struct SessionHost {
+        host: String = since SESSION_HOSTS,
+    }
+}
+
 /// The open sessions.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sessions {
     all: Table<SessionId, Arc<Session>>,
     /// The members and tokens that opened client sessions. They are stored in the sessions' records.
     openers: OrdMap<SessionId, Arc<Principal>>,
+    hosts: Table<SessionId, Arc<SessionHost>>,
 }
 
 impl Sessions {

@@ -42,6 +42,14 @@ impl Source {
         }
     }
 
+    /// Returns where a client of `node` runs.
+    pub(crate) fn host(&self, node: &str) -> Option<String> {
+        match self {
+            Self::Socket(_) => Some(node.to_owned()),
+            _ => self.origin()?.host(node),
+        }
+    }
+
     /// Returns what must still be valid when a request takes effect. The local socket needs nothing.
     pub(crate) fn credential(&self, caller: Option<&Caller>) -> Option<Credential> {
         let token = caller.and_then(Caller::token).map(|(_, token)| Credential::Token(token.hash));

@@ -17,6 +17,10 @@ pub struct Lease {
     pub state: LeaseState,
     /// The holder's name.
     pub holder: Option<String>,
+    /// Where the holder opened its session: an IP address as a node saw it, or the name of a node or machine. Absent
+    /// if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// The holder's session. The lease ends with it.
     pub session: Option<StringU64>,
     /// The fencing token of the holder, or of the last grant if the lease is delayed.

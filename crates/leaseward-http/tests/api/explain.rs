@@ -106,8 +106,8 @@ async fn lease_explanation_shows_holder_and_waiters() {
     assert!(sentence.starts_with("batch/nightly is held by one since "), "{sentence}");
     assert!(sentence.ends_with(&format!("token {}.", held["token"].as_str().unwrap())), "{sentence}");
     let session = texts(&explained, "because");
-    assert_eq!(session[0], format!("session {first} of client first is open; its time to live is 1h"));
-    assert!(texts(&explained, "facts")[0].starts_with("two: waiting since revision "), "{explained}");
+    assert_eq!(session[0], format!("session {first} of client first on n1 is open; its time to live is 1h"));
+    assert!(texts(&explained, "facts")[0].starts_with("two: waiting on n1 since revision "), "{explained}");
     assert!(texts(&explained, "facts")[0].ends_with("position 1 in the queue"), "{explained}");
 
     cluster.post("/v1/leases:revoke", json!({ "name": "batch/nightly" })).await.ok(204);

@@ -56,6 +56,12 @@ impl Origin {
         self.ends.map(|(client, _)| client.ip())
     }
 
+    /// Returns where this client of `node` runs: its IP address, or the node's name if it came over loopback.
+    #[must_use]
+    pub fn host(&self, node: &str) -> Option<String> {
+        self.ip().map(|ip| if ip.is_loopback() { node.to_owned() } else { ip.to_string() })
+    }
+
     /// Returns how the audit log names this client of `node`, if it presents no credentials.
     #[must_use]
     pub fn principal(&self, node: &str) -> Principal {

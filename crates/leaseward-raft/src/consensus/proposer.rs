@@ -105,7 +105,9 @@ impl Batcher {
 
 fn acquires(command: &Command) -> bool {
     match command {
-        Command::As { command, .. } | Command::Authorized { command, .. } => acquires(command),
+        Command::As { command, .. } | Command::Authorized { command, .. } | Command::FromHost { command, .. } => {
+            acquires(command)
+        }
         Command::Atomic { commands, .. } => commands.iter().any(acquires),
         _ => matches!(command, Command::Acquire { .. } | Command::AcquireOpening { .. }),
     }
@@ -115,7 +117,9 @@ fn acquires(command: &Command) -> bool {
 /// commands, such as session expiries and placements, and the reports that free a server's place.
 pub(crate) fn has_priority(command: &Command) -> bool {
     match command {
-        Command::As { command, .. } | Command::Authorized { command, .. } => has_priority(command),
+        Command::As { command, .. } | Command::Authorized { command, .. } | Command::FromHost { command, .. } => {
+            has_priority(command)
+        }
         Command::Service(service) if service.is_report() => true,
         _ if leaseward_state::service::ReplicaAction::is_report(command) => true,
         _ => command.is_internal() || matches!(command, Command::ReportServer { .. }),

@@ -226,7 +226,9 @@ fn is_quick_batch(state: &State, batch: &Batch) -> bool {
 
 fn is_quick(state: &State, command: &Command) -> bool {
     match command {
-        Command::As { command, .. } | Command::Authorized { command, .. } => is_quick(state, command),
+        Command::As { command, .. } | Command::Authorized { command, .. } | Command::FromHost { command, .. } => {
+            is_quick(state, command)
+        }
         Command::OpenSession { .. }
         | Command::Acquire(_)
         | Command::AcquireOpening { .. }

@@ -191,6 +191,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         vec![unit_report()],
         shared_host_commands(),
         vec![super::problems::quorum_returned(), places_report()],
+        vec![Command::FromHost { host: "h".into(), command: Box::new(super::commands().remove(0)) }],
     ]
     .concat()
 }

@@ -81,9 +81,9 @@ fn allowed(name: &str) -> String {
         | "kv_finish_import" | "kv_abort_import" => "n1 n2 operator admin",
         "ChangeToken" | "create_token" => "n1 n2 admin",
         "Tls" | "Note" | "set_client_url" => "n1 n2",
-        "As" | "Authorized" | "CloseSessions" | "EndDelay" | "Assign" | "GiveUp" | "Settle" | "RaiseFeatureLevel"
-        | "Relocate" | "Quarantine" | "ProveDead" | "EndPauses" | "NoteVoters" | "Suspect" | "Prepare"
-        | "StepRollout" => "",
+        "As" | "Authorized" | "FromHost" | "CloseSessions" | "EndDelay" | "Assign" | "GiveUp" | "Settle"
+        | "RaiseFeatureLevel" | "Relocate" | "Quarantine" | "ProveDead" | "EndPauses" | "NoteVoters" | "Suspect"
+        | "Prepare" | "StepRollout" => "",
         other => panic!("decide who may send {other}"),
     };
     names.replace("READERS", READERS)

@@ -13,9 +13,10 @@ pub fn is_decodable(command: &Command) -> bool {
 fn fits(command: &Command, levels: u32) -> bool {
     let inner = match command {
         Command::Atomic { commands, .. } => commands,
-        Command::As { command, .. } | Command::Authorized { command, .. } | Command::Extended { put: command, .. } => {
-            std::slice::from_ref(&**command)
-        }
+        Command::As { command, .. }
+        | Command::Authorized { command, .. }
+        | Command::FromHost { command, .. }
+        | Command::Extended { put: command, .. } => std::slice::from_ref(&**command),
         _ => return command.lowered().is_none_or(|stored| fits(&stored, levels)),
     };
     levels > 0 && inner.iter().all(|command| fits(command, levels - 1))

@@ -6,7 +6,7 @@ use crate::command::info::{CommandInfo, Proposer};
 use crate::command::named::NamedCommand;
 use crate::config::links::Links;
 use crate::feature::{
-    ANY_LINKS, GATEWAYS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SAFEGUARDS, SERVER_OPTIONS,
+    ANY_LINKS, GATEWAYS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SAFEGUARDS, SERVER_OPTIONS, SESSION_HOSTS,
     TIMERS_AND_SERVICES,
 };
 use crate::server::{FenceCapability, FenceLevel};
@@ -92,7 +92,9 @@ impl Command {
 
             // These are judged by their parts.
             Self::Atomic { .. } => Node.command("atomic"),
-            Self::As { command, .. } | Self::Authorized { command, .. } => Node.command(command.name()),
+            Self::As { command, .. } | Self::Authorized { command, .. } | Self::FromHost { command, .. } => {
+                Node.command(command.name())
+            }
 
             Self::Timer(command) => command.info(),
             Self::Service(command) => command.info(),
@@ -105,7 +107,9 @@ impl Command {
     fn find_in_parts<T>(&self, find: &impl Fn(CommandInfo<'_>) -> Option<T>) -> Option<T> {
         match self {
             Self::Atomic { commands, .. } => commands.iter().find_map(|part| part.find_in_parts(find)),
-            Self::As { command, .. } | Self::Authorized { command, .. } => command.find_in_parts(find),
+            Self::As { command, .. } | Self::Authorized { command, .. } | Self::FromHost { command, .. } => {
+                command.find_in_parts(find)
+            }
             _ => find(self.info()),
         }
     }
@@ -137,6 +141,10 @@ impl Command {
         self.find_in_parts(&|info| info.ttl_ms).is_some()
     }
 
+    pub(super) fn opens_client_session(&self) -> bool {
+        self.find_in_parts(&|info| info.ttl_ms.filter(|_| matches!(info.proposer, Proposer::Client(_)))).is_some()
+    }
+
     /// Returns a session TTL that it sets above `max_ms`.
     #[doc(hidden)]
     #[must_use]
@@ -161,6 +169,7 @@ impl Command {
         match self {
             Self::As { command, .. } => command.feature_level().max(PRINCIPALS),
             Self::Authorized { command, .. } => command.feature_level().max(SAFEGUARDS),
+            Self::FromHost { command, .. } => command.feature_level().max(SESSION_HOSTS),
             Self::Named(command) => command.level(),
             Self::Extended { put, extension } => put.feature_level().max(extension.level()),
             Self::Tls(_) | Self::Note(_) => PRINCIPALS,
@@ -186,7 +195,9 @@ impl Command {
         match self {
             Self::Publish { sets, .. } => sets.iter_mut().collect(),
             Self::Atomic { commands, .. } => commands.iter_mut().flat_map(Self::publications_mut).collect(),
-            Self::As { command, .. } | Self::Authorized { command, .. } => command.publications_mut(),
+            Self::As { command, .. } | Self::Authorized { command, .. } | Self::FromHost { command, .. } => {
+                command.publications_mut()
+            }
             _ => Vec::new(),
         }
     }

@@ -101,7 +101,9 @@ impl crate::kv::command::KvCommand {
 #[must_use]
 pub fn is_key_traffic(command: &Command) -> bool {
     match command {
-        Command::As { command, .. } | Command::Authorized { command, .. } => is_key_traffic(command),
+        Command::As { command, .. } | Command::Authorized { command, .. } | Command::FromHost { command, .. } => {
+            is_key_traffic(command)
+        }
         _ => matches!(command.info().proposer, Proposer::KeyUser),
     }
 }

@@ -12,9 +12,10 @@ use crate::tls::TlsChange;
 pub fn check_names(command: &Command) -> Result<(), BadName> {
     match command {
         Command::Atomic { commands, .. } => commands.iter().try_for_each(check_names),
-        Command::As { command, .. } | Command::Authorized { command, .. } | Command::Extended { put: command, .. } => {
-            check_names(command)
-        }
+        Command::As { command, .. }
+        | Command::Authorized { command, .. }
+        | Command::FromHost { command, .. }
+        | Command::Extended { put: command, .. } => check_names(command),
         Command::Acquire(acquire) | Command::AcquireOpening { acquire, .. } => {
             LeaseName::new(acquire.lease.as_str()).map(drop)
         }

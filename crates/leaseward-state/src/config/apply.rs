@@ -310,9 +310,10 @@ impl Command {
     pub fn set_changes(&self) -> Vec<&Self> {
         match self {
             Self::PutSet { .. } | Self::PinSet { .. } => vec![self],
-            Self::As { command, .. } | Self::Authorized { command, .. } | Self::Extended { put: command, .. } => {
-                command.set_changes()
-            }
+            Self::As { command, .. }
+            | Self::Authorized { command, .. }
+            | Self::FromHost { command, .. }
+            | Self::Extended { put: command, .. } => command.set_changes(),
             Self::Atomic { commands, .. } => {
                 let is_removed = |change: &Self| {
                     let (Self::PutSet { set: changed, .. } | Self::PinSet { set: changed, .. }) = change else {

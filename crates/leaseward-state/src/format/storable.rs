@@ -16,9 +16,10 @@ use crate::timer::TimerCommand;
 pub fn check_specs(command: &Command) -> Result<(), String> {
     match command {
         Command::Atomic { commands, .. } => commands.iter().try_for_each(check_specs),
-        Command::As { command, .. } | Command::Authorized { command, .. } | Command::Extended { put: command, .. } => {
-            check_specs(command)
-        }
+        Command::As { command, .. }
+        | Command::Authorized { command, .. }
+        | Command::FromHost { command, .. }
+        | Command::Extended { put: command, .. } => check_specs(command),
         Command::PutServer { spec, .. } => spec.check_storable().and_then(|()| spec.check_runnable()),
         Command::PutSet { spec, .. } => spec.check_storable(),
         Command::Timer(timer) => match &**timer {

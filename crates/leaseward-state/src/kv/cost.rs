@@ -20,7 +20,9 @@ impl KvStore {
 
 fn visits_many(command: &Command) -> bool {
     match command {
-        Command::As { command, .. } | Command::Authorized { command, .. } => visits_many(command),
+        Command::As { command, .. } | Command::Authorized { command, .. } | Command::FromHost { command, .. } => {
+            visits_many(command)
+        }
         Command::CloseSessions { .. } => true,
         Command::Named(named) => match named.get() {
             Ok(NamedCommand::Kv(

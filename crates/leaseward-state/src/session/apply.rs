@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
-use super::{Owner, Session, SessionEnd, Sessions, check_ttl};
+use super::{Owner, Session, SessionEnd, SessionHost, Sessions, check_ttl};
 use crate::command::{Acquire, Outcome, Reply};
 use crate::event::Event;
 use crate::lease::GrantEnd;
@@ -59,6 +59,14 @@ pub(crate) fn new_session(
     Ok(id)
 }
 
+/// Records the host of the session that the current entry has opened, if it opened one.
+pub(crate) fn record_host(state: &mut State, host: &str) {
+    let id = SessionId(state.revision().0);
+    if state.sessions.all.contains_key(&id) {
+        state.sessions.hosts.set(&id, SessionHost { host: host.to_owned() });
+    }
+}
+
 pub(crate) fn end_session(state: &mut State, session: SessionId, events: &mut Vec<Event>) -> Outcome {
     if state.session(session).is_none() {
         return Err(Refusal::NoSession { session });
@@ -83,6 +91,7 @@ pub(crate) fn finish_sessions(state: &mut State, ids: &[SessionId], why: Session
         let why = if why == SessionEnd::Expired && state.is_session_idle(*id) { SessionEnd::Idle } else { why };
         let Some(session) = state.sessions.all.remove(id) else { continue };
         state.sessions.openers.remove(id);
+        state.sessions.hosts.remove(id);
         if state.kv.lease_of(*id).is_none() {
             events.push(Event::SessionEnded { session: *id, owner: session.owner.clone(), why });
         }

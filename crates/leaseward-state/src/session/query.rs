@@ -30,6 +30,15 @@ impl State {
         self.sessions.openers.get(&session).map(Arc::as_ref)
     }
 
+    /// Returns where a session's owner runs: a machine's name, or the host from which a client opened the session.
+    #[must_use]
+    pub fn session_host(&self, id: SessionId) -> Option<&str> {
+        match &self.session(id)?.owner {
+            Owner::Machine(machine) => Some(machine.as_str()),
+            Owner::Client(_) => self.sessions.hosts.get(&id).map(|found| found.host.as_str()),
+        }
+    }
+
     /// Returns whether a session must not be renewed: its token was revoked, or it is from before a restore.
     #[must_use]
     pub fn is_session_revoked(&self, id: SessionId) -> bool {

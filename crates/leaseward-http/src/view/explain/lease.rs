@@ -2,7 +2,7 @@
 
 use leaseward_state::lease::LeaseState;
 use leaseward_state::session::Owner;
-use leaseward_state::{LeaseName, State};
+use leaseward_state::{LeaseName, SessionId, State};
 
 use super::begin;
 use crate::model::{Duration, Explanation, Time};
@@ -26,7 +26,7 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
             if let Some(session) = state.session(grant.session) {
                 let owner = match &session.owner {
                     Owner::Machine(machine) => format!("machine {machine}"),
-                    Owner::Client(client) => format!("client {client}"),
+                    Owner::Client(client) => format!("client {client}{}", on_host(state, session.id)),
                 };
                 let ttl = Duration::from_millis(session.ttl_ms);
                 explanation.because(format!("session {} of {owner} is open; its time to live is {ttl}", session.id));
@@ -55,7 +55,12 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
     };
 
     for (i, waiter) in stored_lease.waiters.iter().enumerate() {
-        let text = format!("waiting since revision {}, position {} in the queue", waiter.queued, i + 1);
+        let text = format!(
+            "waiting{} since revision {}, position {} in the queue",
+            on_host(state, waiter.session),
+            waiter.queued,
+            i + 1
+        );
         explanation.fact(&waiter.holder, text);
     }
 
@@ -74,4 +79,8 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
         None => {}
     }
     explanation
+}
+
+fn on_host(state: &State, session: SessionId) -> String {
+    state.session_host(session).map_or_else(String::new, |host| format!(" on {host}"))
 }

@@ -101,7 +101,9 @@ impl Space {
 /// Returns a command without its caller.
 pub(crate) fn unwrapped(command: &Command) -> &Command {
     match command {
-        Command::As { command, .. } | Command::Authorized { command, .. } => unwrapped(command),
+        Command::As { command, .. } | Command::Authorized { command, .. } | Command::FromHost { command, .. } => {
+            unwrapped(command)
+        }
         _ => command,
     }
 }

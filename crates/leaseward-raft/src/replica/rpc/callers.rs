@@ -192,6 +192,10 @@ impl PeerServer {
             _ => {}
         }
 
+        if from.node.is_none() {
+            request = self.record_host(request, &caller.origin);
+        }
+
         // A long poll must not keep an old state in memory.
         drop(state);
         match (request, &caller.credential) {
@@ -267,7 +271,12 @@ impl PeerServer {
         let (mut opens_session, mut credential) = (false, Some(access::Credential::Absent));
         match &request {
             RpcRequest::Propose(Request {
-                command: Command::As { .. } | Command::Authorized { .. } | Command::Tls(_) | Command::Note(_),
+                command:
+                    Command::As { .. }
+                    | Command::Authorized { .. }
+                    | Command::FromHost { .. }
+                    | Command::Tls(_)
+                    | Command::Note(_),
                 ..
             }) => return Err(denied("only a node may propose this command")),
             RpcRequest::Propose(Request { command, .. }) => {
@@ -283,6 +292,7 @@ impl PeerServer {
         }
 
         request = self.attribute(request, credential, || origin.principal(&self.node.settings().name)).await?;
+        request = self.record_host(request, origin);
         let reads_secrets =
             matches!(&request, RpcRequest::Poll(poll) if poll.get().is_ok_and(|poll| poll.rules().is_secret()));
         let watch = matches!(request, RpcRequest::Set { .. } | RpcRequest::Poll(_)) && !self.trusts(origin);
@@ -302,6 +312,14 @@ impl PeerServer {
             self.certificates.record_plaintext(origin, Some(SessionId(revision.0)));
         }
         Ok(response)
+    }
+
+    /// Has a session that the request opens record where its client runs.
+    fn record_host(&self, request: RpcRequest, origin: &Origin) -> RpcRequest {
+        let RpcRequest::Propose(proposal) = request else { return request };
+        let host = || origin.host(&self.node.settings().name);
+        let command = proposal.command.with_host(self.view.state().feature_level(), host);
+        RpcRequest::Propose(Request { command, ..proposal })
     }
 
     /// Records the principal of an administrative request.
