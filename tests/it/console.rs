@@ -2,6 +2,8 @@
 
 mod actions;
 mod failover;
+mod finding;
+mod kinds;
 mod outcomes;
 mod pages;
 mod sign_in;
@@ -309,7 +311,7 @@ async fn console_shows_health_and_events_also_on_a_phone() {
     browser.open("#/events?until=2001-01-01T00:00:00Z");
     browser.until(&lab, &["Events (history)", "No matching events."]).await;
     browser.open("#/events?since=yesterday");
-    browser.until(&lab, &["Cannot load this page: LW0101"]).await;
+    browser.until(&lab, &["LW0101: since: `yesterday` is not a time"]).await;
     browser.page_errors.retain(|page_error| !page_error.contains("status of 422"));
     assert_eq!(browser.page_errors, Vec::<String>::new());
 }

@@ -17,6 +17,6 @@ export const now = () => new URLSearchParams(location.hash.split("?", 2)[1]);
 
 /** Chooses something on this page, which is no new place to come back to. @param {Record<string, string | null>} changes */
 export function choose(changes) {
-  history.replaceState(null, "", address(location.hash.split("?", 2)[0], now(), changes));
+  history.replaceState(history.state, "", address(location.hash.split("?", 2)[0], now(), changes));
   dispatchEvent(new Event("hashchange"));
 }

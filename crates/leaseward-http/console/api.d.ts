@@ -49,8 +49,8 @@ declare namespace Api {
     labels: Record<string, string>; agent_version: string; servers: string[]; capacity: number | null;
   }
   interface Lease {
-    name: string; state: string; holder: string | null; session: string | null; token: string; ttl: string | null;
-    remaining: string | null; held_since: string | null; meta: Record<string, string>;
+    name: string; state: string; holder: string | null; host?: string; session: string | null; token: string;
+    ttl: string | null; remaining: string | null; held_since: string | null; meta: Record<string, string>;
     waiting: { holder: string; session: string; priority: number }[];
   }
   interface Attempt {
@@ -82,6 +82,7 @@ declare namespace Api {
   interface Incident {
     revision: string; cause: string; from: string | null; to: string | null; began: string; sentence: string;
     out_of_service: string | null; bound: string | null; took: string | null; phases: Phase[];
+    late?: string | null; failures?: number; last_failure?: string | null;
   }
   interface Timeline { server: string; outcome: string; incident: Incident; machines: (string | null)[] }
   interface Predicted {

@@ -6,6 +6,7 @@ import { choose } from "./address.js";
 import { h, pressed, same } from "./dom.js";
 import { story } from "./events.js";
 import { share, state } from "./state.js";
+import { compareForm } from "./ui/compare.js";
 import { link, links } from "./ui/links.js";
 import { filter, list } from "./ui/list.js";
 import { time } from "./ui/time.js";
@@ -71,12 +72,12 @@ export async function one(name, chosen) {
     ask(`/v1/events?${STALE}&kinds=config&prefix=${encodeURIComponent(name)}&limit=100`),
   ]);
   return [
-    h("h1", {}, `config/${name} `, h("span", { class: "dim" }, set.version ? `v${set.version}` : "no version yet")),
+    h("h1", {}, `config/${name} `, h("span", { class: "dim" }, set.version ? `v${set.version}` : "no version yet", set.policy?.key && " · encrypted")),
     set.rollout && rolling(name, set.rollout),
     set.pins?.length > 0 && h("p", { class: "notice" }, "Pinned: ", set.pins.map((/** @type {any} */ pin, /** @type {number} */ index) => [index > 0 && ", ", link("machine", pin.machine) ?? "all members", pin.version ? ` at v${pin.version}` : " as is"])),
     monitor(name, set, members.items.map((/** @type {Api.Member} */ member) => ({ ...member, phase: shownPhase(member, members.version) })), chosen),
     programs(members.programs ?? []),
-    versions(name, set, history.items),
+    versions(name, set, history.items, await compareForm(name)),
     happened(name, events.items),
   ];
 }
@@ -145,11 +146,12 @@ function happened(name, items) {
   ];
 }
 
-/** @param {string} name @param {any} set @param {any[]} items */
-function versions(name, set, items) {
+/** @param {string} name @param {any} set @param {any[]} items @param {Content} compare */
+function versions(name, set, items, compare) {
   const kept = new Set(items.map((version) => version.version));
   return [
     h("h2", {}, "History ", h("span", { class: "dim" }, `${set.versions_kept} kept`)),
+    compare,
     list([["version", "number"], ["published"], ["author"], ["message", "text"], ["files", "number"], ["size", "number"], ["diff"], ["action"]], items.map((version) => [
       `v${version.version}`, time(version.at), version.author, version.message, String(version.files), sized(version.bytes),
       [

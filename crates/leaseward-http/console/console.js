@@ -23,8 +23,9 @@ import { timerPage, timersPage } from "./pages/timers.js";
 import { whatIfPage } from "./pages/whatif.js";
 import { messageOf } from "./read.js";
 import { operation, strip } from "./running.js";
+import { leavePlace, restorePlace } from "./ui/place.js";
 import { watchStaleness } from "./ui/stale.js";
-import { Missing, Unknown, listen, moved, note, useToken } from "./voter.js";
+import { Missing, Unknown, hasToken, listen, moved, note, useToken } from "./voter.js";
 
 /** How often a page is drawn again, in milliseconds. Only expired responses are reloaded. */
 const EACH = 1000;
@@ -65,8 +66,8 @@ const SIGN_IN = "#/sign-in/";
 let turn = 0;
 let shownPath = "";
 
-/** Asks for a token: nobody is answered without one. */
-function whoAsks() {
+/** Asks for a token: nobody is answered without one. @param {string | false} [refusal] of the token that was given */
+function whoAsks(refusal) {
   const input = /** @type {HTMLInputElement} */ (h("input", { type: "password", id: "token", autocomplete: "off", "data-key": "token" }));
   const use = () => {
     useToken(input.value.trim());
@@ -75,6 +76,7 @@ function whoAsks() {
   input.addEventListener("keydown", (event) => event.key === "Enter" && use());
   return [
     h("h1", {}, "Sign in"),
+    ...refusal ? [h("p", { class: "notice bad", role: "alert" }, `The token was refused: ${refusal}`)] : [],
     same("leaseward console", "get a sign-in link with"),
     h("p", {}, "Or paste an access token. It is kept in this tab until you close it."),
     h("p", {}, h("label", { for: "token" }, "Token "), input, " ", h("button", { type: "button", onclick: use }, "sign in")),
@@ -104,8 +106,9 @@ async function go() {
     entry.ariaCurrent = entry.getAttribute("data-pages")?.split(" ").includes(path.split("/")[1]) ? "page" : null;
   }
   if (path !== shownPath) {
+    leavePlace();
     // The buttons of the previous object must not stay under the new address.
-    page.replaceChildren(h("p", { class: "dim" }, "Loading…"));
+    page.replaceChildren(h("p", { class: "dim", id: "loading" }, "Loading…"));
     shownPath = path;
   }
   for (let first = true; mine === turn; first = false) {
@@ -116,6 +119,7 @@ async function go() {
       const [made] = await Promise.all([found.render(parts, new URLSearchParams(query)), strip()]);
       if (mine !== turn) return;
       show(page, made);
+      restorePlace();
       document.title = `${page.querySelector("h1")?.textContent ?? ""} · Leaseward`;
     } catch (error) {
       if (mine !== turn) return;
@@ -123,7 +127,7 @@ async function go() {
       pause = AGAIN_AFTER_FAULT;
       note(`✖ ${why}`, true);
       if (error instanceof Unknown) {
-        page.replaceChildren(...whoAsks());
+        page.replaceChildren(...whoAsks(hasToken() && why));
         return;
       }
       // What a page shows stays while its voter does not answer.

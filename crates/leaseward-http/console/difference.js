@@ -7,6 +7,7 @@ import { rollBack } from "./actions/sets.js";
 import { choose } from "./address.js";
 import { h, pressed, same } from "./dom.js";
 import { lines, pairs } from "./lines.js";
+import { compareForm } from "./ui/compare.js";
 import { ask, fetched } from "./voter.js";
 import { hidden, isSealed, quoted, size } from "./words.js";
 
@@ -34,6 +35,7 @@ export async function difference(name, from, to, chosen) {
   const split = chosen.get("view") === "split";
   return [
     h("h1", {}, h("a", { href: `#/config/${encodeURIComponent(name)}` }, `config/${name}`), from === "0" ? ` v${to}` : ` v${from} → v${to}`),
+    await compareForm(name, [from, to]),
     h("p", { class: "dim" }, found.length === 0 ? "No differences." : `${found.length} ${found.length === 1 ? "path differs" : "paths differ"}`),
     h("div", { class: "counts", role: "group", "aria-label": "View" },
       pressed("view-one", !split, () => choose({ view: null }), "unified"),

@@ -5,7 +5,7 @@ import { address, choose, now } from "./address.js";
 import { field, h, pressed, same, table } from "./dom.js";
 import { link, prose } from "./ui/links.js";
 import { time } from "./ui/time.js";
-import { ask } from "./voter.js";
+import { Invalid, ask } from "./voter.js";
 import { quoted } from "./words.js";
 
 /** Events on a page. */
@@ -29,7 +29,11 @@ export async function events(_, chosen) {
     const value = chosen.get(name);
     if (value) asked.set(name, value);
   }
-  const list = await ask(`/v1/events?${asked}`);
+  // The form must stay, so that a wrong value can be corrected.
+  const list = await ask(`/v1/events?${asked}`).catch((error) => {
+    if (error instanceof Invalid) return { refusal: error.message };
+    throw error;
+  });
   const kinds = (chosen.get("kinds") ?? "").split(",").filter(Boolean);
   // As the address is by then: who clicks fast is ahead of the page.
   const turn = (/** @type {string} */ kind) => {
@@ -44,20 +48,15 @@ export async function events(_, chosen) {
       KINDS.map((kind) => pressed(`kind-${kind}`, kinds.includes(kind), () => turn(kind), kind))),
     h("div", { class: "fields" },
       field("prefix", "name prefix", chosen.get("prefix"), (value) => choose({ prefix: value, before: null }), { "data-filter": true }),
-      field("since", "since", chosen.get("since"), (value) => choose({ since: moment(value), before: null }), { placeholder: "2026-11-21T14:00Z", late: true }),
-      field("until", "until", chosen.get("until"), (value) => choose({ until: moment(value), before: null }), { placeholder: "2026-11-21T15:00Z", late: true })),
-    list.items.length > 0 ? story([...list.items].reverse(), "Events") : h("p", {}, "No matching events."),
-    h("p", { class: "pages" },
+      field("since", "since (UTC)", chosen.get("since"), (value) => choose({ since: value, before: null }), { placeholder: "1h, or 2026-11-21 14:00", late: true }),
+      field("until", "until (UTC)", chosen.get("until"), (value) => choose({ until: value, before: null }), { placeholder: "2026-11-21 15:00", late: true })),
+    list.refusal ? h("p", { class: "notice bad", role: "alert" }, list.refusal)
+      : list.items.length > 0 ? story([...list.items].reverse(), "Events") : h("p", {}, "No matching events."),
+    !list.refusal && h("p", { class: "pages" },
       list.items.length >= SHOWN
         ? h("a", { href: address("#/events", chosen, { before: list.items[0].revision }), "data-key": "older" }, "← older")
         : h("span", { class: "dim" }, list.compacted === "0" ? "No older events." : `History is compacted up to revision ${list.compacted}.`),
       past && h("a", { href: address("#/events", chosen, { before: null, until: null }), "data-key": "newest" }, "newest →")),
     same(`leaseward events -f${kinds.length === 1 ? ` --for ${quoted(kinds[0])}` : ""}`),
   ];
-}
-
-/** Returns a time as the API reads it; what is none is left to it to refuse. @param {string} text */
-function moment(text) {
-  const at = new Date(text);
-  return text === "" || Number.isNaN(at.getTime()) ? text : at.toISOString();
 }

@@ -16,11 +16,17 @@ const STREAM = "/v1/events?revisions=1s&consistency=stale";
 const SILENT_MAX = 25_000;
 const AGAIN_AFTER_FAULT = 2000;
 
+/** Longer than a voter's own time limit for a request. A frozen voter would keep the request open for ever. */
+const ANSWER_WITHIN = 15_000;
+
 /** It is not known who asks. */
 export class Unknown extends Error {}
 
 /** The object does not exist. */
 export class Missing extends Error {}
+
+/** The API refuses a value that the user gave. */
+export class Invalid extends Error {}
 
 /** What was answered since the last move. A cluster at rest is asked nothing. @type {Map<string, { at: number, body: any }>} */
 let answers = new Map();
@@ -36,7 +42,8 @@ let stream = null;
 
 /** @param {string} token */
 export function useToken(token) {
-  sessionStorage.setItem(TOKEN, token);
+  // A header cannot carry other characters, so the request would fail before the voter could refuse the token.
+  sessionStorage.setItem(TOKEN, token.replace(/[^ -~]/g, "?"));
   answers = new Map();
   stream?.abort();
   void listen();
@@ -49,7 +56,7 @@ export const hasToken = () => Boolean(sessionStorage.getItem(TOKEN));
 export const authorization = () => (hasToken() ? { authorization: `Bearer ${sessionStorage.getItem(TOKEN)}` } : {});
 
 /** Asks the voter, with the token if there is one. @param {string} path @param {string} [accept] @param {AbortSignal} [signal] */
-export function fetched(path, accept = "*/*", signal) {
+export function fetched(path, accept = "*/*", signal = AbortSignal.timeout(ANSWER_WITHIN)) {
   return fetch(path, { signal, headers: { accept, ...authorization() } });
 }
 
@@ -60,11 +67,13 @@ export async function ask(path, lasts = Infinity) {
   const found = kept.get(path);
   if (found && Date.now() - found.at < lasts) return structuredClone(found.body);
   const at = Date.now();
-  const answer = await fetched(path, "application/json");
+  const answer = await fetched(path, "application/json").catch((cause) => {
+    throw new Error("the voter does not respond", { cause });
+  });
   heard(answer.headers);
   const body = await answer.json();
   if (answer.status === 401) throw new Unknown(body.detail ?? "an access token is required");
-  if (!answer.ok) throw new (answer.status === 404 ? Missing : Error)(`${body.code ?? answer.status}: ${body.detail ?? body.title ?? answer.statusText}`);
+  if (!answer.ok) throw new (answer.status === 404 ? Missing : answer.status === 422 ? Invalid : Error)(`${body.code ?? answer.status}: ${body.detail ?? body.title ?? answer.statusText}`);
   kept.set(path, { at, body });
   return structuredClone(body);
 }

@@ -301,8 +301,13 @@ pub(crate) fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis)
     let unknown = |reason: &str| Fault::from(problem::of(Code::Unauthenticated, reason));
     let authorization =
         headers.get(header::AUTHORIZATION).ok_or_else(|| unknown("this cluster requires an access token"))?;
-    let bearer = parse_bearer(authorization)
-        .ok_or_else(|| unknown("`Authorization` must be `Bearer` followed by a token from `leaseward token create`"))?;
+    let bearer = parse_bearer(authorization).ok_or_else(|| {
+        let is_bearer = authorization.as_bytes().get(..7).is_some_and(|kind| kind.eq_ignore_ascii_case(b"bearer "));
+        unknown(match is_bearer {
+            true => "this is not an access token: use the whole text that `leaseward token create` gave you",
+            false => "`Authorization` must be `Bearer` followed by a token from `leaseward token create`",
+        })
+    })?;
     if let Credential::Token(secret) = bearer.credential()
         && let Some(caller) = Caller::signed_in(state, &bearer.name, SignInSecret::Browser(secret), now)
     {

@@ -47,7 +47,7 @@ const FILES: &[File] = files! {
         "overview.js" "quorum.js" "read.js" "running.js" "state.js" "voter.js" "words.js" "actions/dialog.js"
         "actions/identity.js" "actions/placement.js" "actions/request.js" "actions/run-timer.js" "actions/sets.js"
         "pages/admin.js" "pages/failover.js" "pages/kv.js" "pages/leases.js" "pages/machines.js" "pages/servers.js"
-        "pages/edits.js" "pages/receivers.js" "ui/problems.js"
+        "pages/edits.js" "pages/receivers.js" "ui/problems.js" "ui/place.js" "ui/compare.js"
         "pages/timers.js" "pages/whatif.js" "ui/detail.js" "ui/links.js" "ui/list.js" "ui/logs.js" "ui/patch.js"
         "ui/stale.js" "ui/status.js" "ui/text.js" "ui/time.js" "ui/timeline.js",
 };

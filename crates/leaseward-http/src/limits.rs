@@ -132,6 +132,9 @@ pub(crate) const KV_BODY_BYTES_MAX: usize = 3 << 20;
 /// Bytes of keys after which a page of a list ends, because one key can be as large as a command.
 pub(crate) const KV_PAGE_BYTES: usize = 1 << 20;
 
+/// Keys that one page of a search visits, so that it does not hold up other requests.
+pub(crate) const KV_PAGE_VISITS: usize = 20_000;
+
 /// Maximum size of one spec file, in bytes: four times the largest spec.
 pub(crate) const SPEC_TEXT_BYTES_MAX: usize = 256 << 10;
 

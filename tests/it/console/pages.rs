@@ -14,7 +14,7 @@ const HOSTILE: &str = "<img src=x>\nforged\u{202e}\u{1b}[2J";
 const ESCAPED: &str = r"<img src=x>\nforged\u{202e}\u{1b}[2J";
 
 /// Finds a time in another format, a missing value or an unescaped character.
-const FLAW: &str = r"document.body.innerText.match(/.*(\d-\d\dT\d|undefined|NaN|\bnull\b|\[object|[\u202e\x1b]|^forged).*/m)?.[0] ?? null";
+pub(super) const FLAW: &str = r"document.body.innerText.match(/.*(\d-\d\dT\d|undefined|NaN|\bnull\b|\[object|[\u202e\x1b]|^forged).*/m)?.[0] ?? null";
 
 fn servers_are(names: &str) -> String {
     format!(
@@ -168,9 +168,15 @@ async fn page_warns_when_its_state_may_be_stale() {
     browser.until(&lab, &["Services"]).await;
     lab.kill_voter(1);
     lab.kill_voter(2);
-    browser.until(&lab, &["may be out of date", "no contact with a leader"]).await;
+    browser.until(&lab, &["may be out of date", "no contact with a leader", &format!("n2 at {}", lab.api(1))]).await;
     lab.start_voter(1);
     browser.until_true(&lab, "document.getElementById('stale').hidden").await;
     lab.signal_voter(0, rustix::process::Signal::STOP);
-    browser.until(&lab, &["This node does not respond"]).await;
+    browser.until(&lab, &["This node does not respond", "Try another voter: ", &format!("n2 at {}", lab.api(1))]).await;
+    browser.open("#/timers");
+    browser.until(&lab, &["Cannot load this page: the voter does not respond"]).await;
+    let link = format!("http://{}/console/#/timers", lab.api(1));
+    browser
+        .until_true(&lab, &format!("[...document.querySelectorAll('#stale a')].some((a) => a.href === '{link}')"))
+        .await;
 }

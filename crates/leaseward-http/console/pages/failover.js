@@ -1,7 +1,7 @@
 // Incidents: the list, and the timeline of each.
 
 import { h, same, table } from "../dom.js";
-import { read } from "../read.js";
+import { POLL_MS, read } from "../read.js";
 import { heading, properties } from "../ui/detail.js";
 import { link, pageOf, prose } from "../ui/links.js";
 import { filter, list } from "../ui/list.js";
@@ -28,10 +28,26 @@ const route = ({ from, to }) => [link("machine", from), to !== null && to !== fr
  * @param {Api.Incident} incident
  * @returns {Content}
  */
-function verdict({ took, bound }) {
-  if (!took || !bound) return null;
-  const excess = millis(took) - millis(bound);
-  return [duration(took), " ", excess <= 0 ? status("within the bound", "good") : status(`${span(excess)} past the bound`)];
+function verdict({ took, late }) {
+  return took && [duration(took), " ", late ? status(`${span(millis(late))} past the bound`) : status("within the bound", "good")];
+}
+
+/**
+ * @param {Api.Incident} incident
+ * @returns {string}
+ */
+const causeOf = ({ cause, failures = 0 }) => `${cause.replaceAll("_", " ")}${failures > 1 ? ` (${failures} failures)` : ""}`;
+
+/**
+ * Reads incidents. A crash loop ends when its server has stayed up, which no new revision shows.
+ * @param {Record<string, string>} query
+ * @returns {Promise<Api.List<Api.Timeline>>}
+ */
+export async function readIncidents(query) {
+  const path = `/v1/incidents?${new URLSearchParams(query)}`;
+  /** @type {Api.List<Api.Timeline>} */
+  const found = await read(path);
+  return found.items.some(({ outcome }) => outcome === "ongoing") ? read(path, POLL_MS) : found;
 }
 
 /**
@@ -41,7 +57,7 @@ function verdict({ took, bound }) {
 export function incidentList(items) {
   const rows = items.map((found) => [
     h("a", { href: incidentAt(found), "data-key": `incident-${found.server}-${found.incident.revision}` }, time(found.incident.began)),
-    link("server", found.server), status(found.outcome), found.incident.cause.replaceAll("_", " "), route(found.incident),
+    link("server", found.server), status(found.outcome), causeOf(found.incident), route(found.incident),
     duration(found.incident.out_of_service), verdict(found.incident),
   ]);
   return list([["incident"], ["server"], ["outcome"], ["cause"], ["machines"], ["out of service", "number"], ["placed after"]], rows, "Incidents", { keepsOrder: true });
@@ -49,8 +65,7 @@ export function incidentList(items) {
 
 /** @returns {Promise<Content>} */
 export async function failoverPage() {
-  /** @type {Api.List<Api.Timeline>} */
-  const { items, next_page: more } = await read(`/v1/incidents?limit=${LOADED_MAX}`);
+  const { items, next_page: more } = await readIncidents({ limit: String(LOADED_MAX) });
   const [latest] = items;
   if (!latest) return [h("h1", {}, "Failover"), h("p", {}, "The event history has no interruption of a server.")];
   return [
@@ -69,8 +84,7 @@ export async function failoverPage() {
  * @returns {Promise<Content>}
  */
 export async function incidentPage([name, revision], chosen) {
-  /** @type {Api.List<Api.Timeline>} */
-  const { items: [kept] } = await read(`/v1/incidents?${new URLSearchParams({ server: name, revision })}`);
+  const { items: [kept] } = await readIncidents({ server: name, revision });
   const found = kept ?? (await unpack(chosen.get("copy")));
   const { server, incident, outcome, machines } = found;
   const names = { server: [server], machine: [incident.from, ...machines] };
@@ -81,7 +95,8 @@ export async function incidentPage([name, revision], chosen) {
     !kept && h("p", { class: "notice" }, "The event history does not have this incident. This page shows the copy in the link, which the cluster cannot verify."),
     properties({
       server: link("server", server),
-      cause: incident.cause.replaceAll("_", " "),
+      cause: causeOf(incident),
+      "last failure": incident.last_failure,
       machines: route(incident),
       began: time(incident.began),
       "out of service": duration(incident.out_of_service),

@@ -49,14 +49,14 @@ function timeLeft({ remaining, ttl }) {
 export async function leasesPage(_parts, chosen) {
   const { items, next_page: more } = await load(chosen.get("prefix") ?? "", LOADED_MAX);
   const rows = items.map((lease) => [
-    link("lease", lease.name), status(lease.state), holderOf(lease), lease.token, duration(lease.ttl), timeLeft(lease),
+    link("lease", lease.name), status(lease.state), holderOf(lease), lease.host, lease.token, duration(lease.ttl), timeLeft(lease),
     time(lease.held_since), String(lease.waiting.length),
   ]);
   return [
     h("h1", {}, "Leases"),
     filter(field("lease-prefix", "name prefix", chosen.get("prefix"), (prefix) => choose({ prefix }))),
     more && h("p", { class: "notice" }, `Only the first ${LOADED_MAX} leases are loaded. Enter a name prefix to find others.`),
-    list([["lease", "text"], ["state"], ["holder", "text"], ["token", "number"], ["TTL", "number"], ["left"], ["since"], ["waiting", "number"]], rows, "Leases"),
+    list([["lease", "text"], ["state"], ["holder", "text"], ["host"], ["token", "number"], ["TTL", "number"], ["left"], ["since"], ["waiting", "number"]], rows, "Leases"),
     same("leaseward lease ls"),
   ];
 }
@@ -77,6 +77,7 @@ export async function leasePage([name]) {
     heading(`lease/${name}`, status(word)),
     lease && properties({
       holder: holderOf(lease),
+      host: lease.host,
       "fencing token": lease.token,
       session: link("session", lease.session),
       TTL: duration(lease.ttl),

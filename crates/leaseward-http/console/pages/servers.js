@@ -9,7 +9,7 @@ import { filter, list } from "../ui/list.js";
 import { logs } from "../ui/logs.js";
 import { moodOf, status } from "../ui/status.js";
 import { duration, time } from "../ui/time.js";
-import { incidentList } from "./failover.js";
+import { incidentList, readIncidents } from "./failover.js";
 
 /**
  * @param {Api.Server} server
@@ -114,7 +114,7 @@ export async function serverPage([name]) {
   /** @type {[Api.Server, Api.Explanation, Api.Machine[], Api.Service[], Api.List<Api.Timeline>]} */
   const [server, why, machines, services, incidents] = await Promise.all([
     read(pathOf("servers", name)), explain("server", name), readAll("/v1/machines"), readAll("/v1/services"),
-    read(`/v1/incidents?${new URLSearchParams({ server: name, limit: "10" })}`),
+    readIncidents({ server: name, limit: "10" }),
   ]);
   return [
     heading(`server/${name}`, serverState(server), serverActions(server, machines)),

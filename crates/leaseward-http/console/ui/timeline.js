@@ -28,6 +28,7 @@ const ACTIVITIES = new Map([
   ["stopping", ["stops the server", "moving"]],
   ["decided", ["takes the lease", "moving"]],
   ["exec", ["starts the server", "moving"]],
+  ["repeated", ["retries the server, which keeps failing", "bad"]],
 ]);
 
 /** Phases that take no time. @type {Map<string, [string, Mood]>} */
@@ -35,7 +36,7 @@ const MOMENTS = new Map([
   ["suspect", ["suspects the machine", "moving"]],
   ["prepared", ["prepares to take over", "idle"]],
   ["ready", ["first good check", "good"]],
-  ["failed", ["gives up", "bad"]],
+  ["failed", ["reports the server as failed", "bad"]],
   ["abandoned", ["an operator stops the server", "idle"]],
 ]);
 
@@ -114,13 +115,15 @@ export function timeline(found, isLive = true) {
   const owners = [...new Set([incident.from, null, ...steps.map((step) => step.machine)])];
   const isOpen = outcome === "failed" || outcome === "abandoned";
   const broke = incident.phases.find((phase) => phase.name !== "asked" && phase.name !== "prepared");
-  const start = incident.out_of_service ? last - millis(incident.out_of_service) : millis(broke?.after ?? "0s");
+  // A crash loop may have served in between.
+  const isLoop = (incident.failures ?? 0) > 1;
+  const start = incident.out_of_service && !isLoop ? last - millis(incident.out_of_service) : millis(broke?.after ?? "0s");
   return h("figure", { class: "timeline", "aria-label": "Timeline" },
     h("div", { class: "axis" }, ticks(total).map((at) => mark("tick", at, undefined, span(at)))),
     owners.map((owner) => lane(link("machine", owner) ?? "leader", steps.filter((step) => step.machine === owner))),
-    outcome !== "pending" && lane("clients", [{ label: "out of service", mood: "bad", start, end: isOpen ? total : last, isOpen }]),
+    outcome !== "pending" && lane("clients", [{ label: isLoop ? "interrupted again and again" : "out of service", mood: "bad", start, end: isOpen ? total : last, isOpen }]),
     bound !== null && h("div", { class: "axis" }, mark(`bound-label ${bound > total / 2 ? "before" : ""}`, bound, undefined, `bound ${span(bound)}`)),
     h("figcaption", { class: "dim" }, bound === null
       ? "No bound is drawn: it applies only to a lease that expired while the cluster had a leader."
-      : "The bound covers the time until the server is placed: the TTL, clock drift and the grace period. Its start comes on top."));
+      : "The bound covers the time until the server is placed: the TTL, clock drift and the grace period. The leader's commits and the server's start come on top."));
 }

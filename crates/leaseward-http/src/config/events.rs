@@ -30,7 +30,8 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
                     SetStep::Reload => ("reloading", format!(" v{version}")),
                 },
             };
-            let text = format!("{set} on {machine}: v{applied} is live, {}{details}", label.replace('_', " "));
+            let live = if *applied == 0 { "no version".to_owned() } else { format!("v{applied}") };
+            let text = format!("{set} on {machine}: {live} is live, {}{details}", label.replace('_', " "));
             let machine = machine.as_str();
             (text, json!({ "event": "synced", "machine": machine, "applied": applied, "phase": label }))
         }

@@ -22,13 +22,12 @@ use super::view::{
 };
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write};
-use crate::limits::{KV_BODY_BYTES_MAX, KV_PAGE_BYTES};
+use crate::limits::{KV_BODY_BYTES_MAX, KV_PAGE_BYTES, KV_PAGE_VISITS};
 use crate::page::page_limit;
 use crate::problem::{
     invalid, {self},
 };
 use crate::response::{AtRevision, Fault, tagged};
-use crate::routes::ListParams;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -54,6 +53,25 @@ struct PrefixParams {
     /// The prefix: any bytes, percent-encoded. An empty one matches every key.
     #[allow(dead_code, reason = "`KeyRequest` reads its exact bytes")]
     prefix: String,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct KeyListParams {
+    /// Return only keys with this prefix.
+    #[serde(default)]
+    #[allow(dead_code, reason = "`KeyRequest` reads its exact bytes")]
+    prefix: String,
+    /// Return only keys that contain this text, in either case. A page may then be empty although more follow.
+    #[serde(default)]
+    contains: String,
+    /// Items per page. Default: 200. Maximum: 1000.
+    #[serde(default)]
+    limit: Option<u32>,
+    /// The `next_page` value of the previous page.
+    #[serde(default)]
+    page: Option<String>,
 }
 
 /// Returns the size and revision of the key-value store.
@@ -84,10 +102,10 @@ async fn set_quota(
 /// Lists keys, without their values.
 ///
 /// A page fails with 410 once the first page's revision is compacted.
-#[utoipa::path(get, path = "/v1/kv/keys", params(ListParams), responses((status = 200, body = KvKeyList)))]
+#[utoipa::path(get, path = "/v1/kv/keys", params(KeyListParams), responses((status = 200, body = KvKeyList)))]
 async fn list(
     State(api): State<Api>,
-    Params(params): Params<ListParams>,
+    Params(params): Params<KeyListParams>,
     request: KeyRequest,
     fresh: Freshness,
 ) -> Result<AtRevision<Json<KvKeyList>>, Fault> {
@@ -105,14 +123,16 @@ async fn list(
     }
 
     let mut list = KvKeyList { revision: wide(revision), items: Vec::new(), next_page: None };
-    let mut bytes = 0;
-    for stored in state.kv().scan(&keys, revision)? {
-        if list.items.len() == limit || bytes >= KV_PAGE_BYTES {
+    let (mut bytes, wanted) = (0, params.contains.to_lowercase());
+    for (visits, stored) in state.kv().scan(&keys, revision)?.enumerate() {
+        if list.items.len() == limit || bytes >= KV_PAGE_BYTES || visits == KV_PAGE_VISITS {
             list.next_page = Some(format!("{revision}.{}", BASE64_URL_SAFE_NO_PAD.encode(&*stored.key)));
             break;
         }
         bytes += stored.key.len();
-        list.items.push(view::key(stored));
+        if wanted.is_empty() || String::from_utf8_lossy(&stored.key).to_lowercase().contains(&wanted) {
+            list.items.push(view::key(stored));
+        }
     }
     Ok(AtRevision(state.revision(), Json(list)))
 }
