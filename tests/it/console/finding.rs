@@ -91,7 +91,7 @@ async fn failed_run_shows_its_exit_code_and_last_line(lab: &Lab, browser: &mut B
     let shows_the_end =
         "{ const log = document.querySelector('.flow .log'), box = (part) => part.getBoundingClientRect();
         log !== null && log.scrollHeight > log.clientHeight && box(log.firstChild).bottom - box(log).bottom < 2
-            && document.querySelector('.flow').innerText.includes('exit 3') }";
+            && document.querySelector('.flow').innerText.includes('exit code 3') }";
     browser.until_true(lab, shows_the_end).await;
     browser.click(lab, "close").await;
 }
