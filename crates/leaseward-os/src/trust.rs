@@ -32,7 +32,7 @@ pub fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, St
 /// # Errors
 /// As [`parse_certificates`], and why the file cannot be read.
 pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    parse_certificates(&std::fs::read(file).map_err(|reason| reason.to_string())?)
+    parse_certificates(crate::read_text(file).map_err(|reason| reason.to_string())?.as_bytes())
 }
 
 fn provider() -> CryptoProvider {
