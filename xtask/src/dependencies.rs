@@ -19,7 +19,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("leaseward-failover", &["leaseward-state"]),
     ("leaseward-machine", &["leaseward-state", "leaseward-os"]),
     ("leaseward-sync", &["leaseward-state", "leaseward-os"]),
-    ("leaseward-import", &["leaseward-state"]),
+    ("leaseward-import", &["leaseward-state", "leaseward-os"]),
     ("leaseward-etcd", &["leaseward-state", "leaseward-os", "leaseward-raft"]),
     (
         "leaseward-core",

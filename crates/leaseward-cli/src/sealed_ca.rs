@@ -148,9 +148,8 @@ pub(crate) fn unseal(sealed: &[u8], secret: &Path) -> Result<Signer, Diagnostic>
 }
 
 fn read(file: &Path) -> Result<String, Diagnostic> {
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", file.display())))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    leaseward_os::read_text(file)
+        .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", file.display())))
 }
 
 /// An editor's line ending is not part of a passphrase.

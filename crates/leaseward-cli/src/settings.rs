@@ -313,7 +313,7 @@ impl Settings {
     /// Reads a settings file.
     pub(crate) fn read(path: &Path) -> Result<Self, Diagnostic> {
         Self::read_strictly(path).or_else(|error| {
-            let text = std::fs::read_to_string(path).unwrap_or_default();
+            let text = leaseward_os::read_text(path).unwrap_or_default();
             let Some(settings) = file::tolerate(&text) else { return Err(error) };
             crate::output::printer::note!("warning: {}", error.message());
             Ok(settings)
@@ -322,7 +322,7 @@ impl Settings {
 
     /// As [`Settings::read`], but also refuses the mistakes with which an agent still starts.
     pub(crate) fn read_strictly(path: &Path) -> Result<Self, Diagnostic> {
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let text = leaseward_os::read_text(path).map_err(|error| {
             Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
                 .hint("create the file, or specify another one with --config")
         })?;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use leaseward_http::model::Problem;
+use leaseward_os::{TEXT_BYTES_MAX, read_text, read_text_from};
 use leaseward_state::Code;
 
 use crate::output::diagnostic::Diagnostic;
@@ -22,12 +23,12 @@ pub(crate) fn origin(path: &Path) -> String {
 pub(crate) fn text(path: &Path) -> std::io::Result<String> {
     static IS_CONSUMED: AtomicBool = AtomicBool::new(false);
     if !is_stdin(path) {
-        return std::fs::read_to_string(path);
+        return read_text(path);
     }
     if IS_CONSUMED.swap(true, Ordering::Relaxed) {
         return Err(std::io::Error::other("it holds one spec, so pass `-f -` only once"));
     }
-    let text = std::io::read_to_string(std::io::stdin())?;
+    let text = read_text_from(std::io::stdin(), TEXT_BYTES_MAX)?;
     // A failed command earlier in the pipeline must not reset a policy.
     if text.trim().is_empty() {
         return Err(std::io::Error::other("it is empty; check the command that writes the spec"));

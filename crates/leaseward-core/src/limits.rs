@@ -37,7 +37,7 @@ pub(crate) const WEBHOOK_ADDRESS_TIMEOUT: Duration = Duration::from_millis(1_500
 
 /// The size of a file that a receiver's spec names. A system's CA bundle fits.
 #[cfg(feature = "server")]
-pub(crate) const WEBHOOK_FILE_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const WEBHOOK_FILE_BYTES_MAX: usize = 1 << 20;
 
 /// The threads that may wait for a webhook's files or for DNS. A lookup can outlast several attempts of each receiver.
 #[cfg(feature = "server")]

@@ -8,9 +8,7 @@ mod tls;
 mod url;
 
 use std::fs::File;
-use std::io::{
-    Read, {self},
-};
+use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,10 +94,10 @@ pub(crate) fn read_files(spec: &ReceiverSpec) -> Result<ReceiverSpec, String> {
     ] {
         let Some(path) = path else { continue };
         let text = std::fs::metadata(path).and_then(|metadata| {
-            if !metadata.is_file() || metadata.len() > WEBHOOK_FILE_BYTES_MAX {
-                return Err(io::Error::other("expected a regular file of at most 1 MiB"));
+            if !metadata.is_file() {
+                return Err(io::Error::other("expected a regular file"));
             }
-            io::read_to_string(File::open(path)?.take(WEBHOOK_FILE_BYTES_MAX))
+            leaseward_os::read_text_from(File::open(path)?, WEBHOOK_FILE_BYTES_MAX)
         });
         *value = Some(text.map_err(|error| format!("cannot read {path}: {error}"))?.trim().to_owned());
     }

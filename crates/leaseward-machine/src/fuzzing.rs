@@ -52,7 +52,8 @@ pub fn kernel_tables(bytes: &[u8]) -> bool {
 
 /// Parses an `env_file`.
 pub fn environment_file(text: &str) -> bool {
-    let Ok(variables) = env_file::parse(text) else { return false };
+    let Ok(text) = leaseward_os::decode_text(text.as_bytes()) else { return false };
+    let Ok(variables) = env_file::parse(&text) else { return false };
     for (name, value) in variables {
         assert!(!name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0'), "exec refuses {name:?}");
     }

@@ -305,7 +305,7 @@ mod tests {
             ("postgresql://u@%2Fvar%2Flib/d?%70ort=6", "u@%2Fvar%2Flib:6/d", None),
             ("hostaddr=127.0.0.1 user=u requiressl=1", "u@127.0.0.1:5432/u?hostaddr=127.0.0.1&sslmode=require", None),
             ("postgres://u@h?gssencmode=disable", "u@h:5432/u?gssencmode=disable", None),
-            ("\u{feff} postgresql://u:p%2F+@w@a,[::1]:6,c:7/d\r\n", "u@a:5432,[::1]:6,c:7/d", Some("p/+@w")),
+            (" postgresql://u:p%2F+@w@a,[::1]:6,c:7/d\r\n", "u@a:5432,[::1]:6,c:7/d", Some("p/+@w")),
             ("jdbc:postgresql://h/d?user=u&password=p&ssl=true", "u@h:5432/d?sslmode=verify-full", Some("p")),
             ("postgres:///d?host=/run/pg&user=u%40x&port=6", "u%40x@%2Frun%2Fpg:6/d", None),
             (r"host=a,b port = 6 user=u password='p \'w' sslmode=require", "u@a:6,b:6/u?sslmode=require", Some("p 'w")),

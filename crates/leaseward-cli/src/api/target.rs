@@ -77,7 +77,7 @@ impl Contexts {
     /// Reads the file. A missing file counts as empty.
     pub(crate) fn load() -> Result<Self, Diagnostic> {
         let path = Self::path();
-        match std::fs::read_to_string(&path) {
+        match leaseward_os::read_text(&path) {
             Ok(text) => crate::settings::file::parse(&text, path.display(), "fix or delete the file"),
             // Falling back to the local agent would send the command to another cluster than the selected one.
             Err(error) if path.is_file() => {
@@ -216,7 +216,7 @@ fn token(file: &Path) -> Result<String, Diagnostic> {
         Diagnostic::new(Code::LocalFile, format!("cannot read the token in {}: {reason}", file.display()))
             .hint("leaseward token create NAME --role ROLE --to FILE      create a token")
     };
-    let text = std::fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
+    let text = leaseward_os::read_text(file).map_err(|error| failed(error.to_string()))?;
     let token = text.trim();
     match token.starts_with(leaseward_http::access::TOKEN_PREFIX) && token.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => Ok(token.to_owned()),

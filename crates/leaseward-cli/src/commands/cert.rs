@@ -2,10 +2,10 @@
 //!
 //! Invariant: a CA's private key is never printed, and never sent in plaintext to another machine.
 
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
-use std::{fs, io};
 
 use leaseward_http::model::{
     CertificateRecord, InitCa, OwnCa, RenewCertificates, RequireTls, RevokeCertificate, RotateCa, TlsStatus,
@@ -208,7 +208,7 @@ async fn wait(
 pub(crate) fn own_ca(arguments: &OwnCaArguments) -> Result<Option<(Signer, OwnCa)>, Diagnostic> {
     let Some(file) = &arguments.ca_cert else { return Ok(None) };
     let read = |path: &Path| {
-        fs::read_to_string(path)
+        leaseward_os::read_text(path)
             .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display())))
     };
     let certificate = read(file)?;

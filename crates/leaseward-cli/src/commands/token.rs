@@ -121,7 +121,7 @@ fn token_name(name: &str) -> Result<TokenName, Diagnostic> {
 /// Reads a join token from a file.
 pub(crate) fn read_invitation(path: &Path) -> Result<Invitation, Diagnostic> {
     let failed = |error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()));
-    Ok(std::fs::read_to_string(path).map_err(failed)?.parse()?)
+    Ok(leaseward_os::read_text(path).map_err(failed)?.parse()?)
 }
 
 /// Writes a secret to a new file that only its owner can read.

@@ -213,8 +213,12 @@ pub(super) fn file_change(path: String, bytes: Option<Vec<u8>>, mode: Option<Str
     change
 }
 
+/// The size limit of a batch file. It exceeds that of a request, because UTF-16 and escapes take more room.
+const BATCH_BYTES_MAX: usize = 64 << 20;
+
 fn read_batch(path: &Path) -> Result<Vec<FileChange>, Diagnostic> {
-    let text = std::fs::read_to_string(path).map_err(failed(path))?;
+    let read = |file| leaseward_os::read_text_from(file, BATCH_BYTES_MAX);
+    let text = std::fs::File::open(path).and_then(read).map_err(failed(path))?;
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
     lines
         .map(|(number, line)| {

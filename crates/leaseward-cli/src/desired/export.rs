@@ -103,7 +103,7 @@ fn plan(live: &Live, dir: &Path, with_secrets: bool) -> Result<BTreeMap<PathBuf,
     let mut actions: BTreeMap<_, _> = spec_paths.into_iter().map(|path| (path, Action::Delete)).collect();
     for ((kind, name), object) in &live.objects {
         let path = kind.path(name);
-        let old = fs::read_to_string(dir.join(&path)).ok();
+        let old = leaseward_os::read_text(dir.join(&path)).ok();
         actions.insert(path, update(name, &object.spec, old, with_secrets)?);
     }
     Ok(actions)

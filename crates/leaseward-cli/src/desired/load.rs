@@ -107,7 +107,7 @@ impl Files {
             if !fs::metadata(path)?.is_file() {
                 return Err(io::Error::other("a spec must be a regular file"));
             }
-            self.sources.push(SpecSource::new(kind, name, path.display().to_string(), fs::read_to_string(path)?));
+            self.sources.push(SpecSource::new(kind, name, path.display().to_string(), leaseward_os::read_text(path)?));
         } else if is_toml(path) {
             return Err(io::Error::other(format!("unexpected file: {LAYOUT}, and are named NAME.toml")));
         } else if is_inside && path.extension().is_none_or(|extension| extension != "md") {

@@ -58,7 +58,7 @@ impl Gateway {
             let unused = Diagnostic::new(Code::BadValue, "--from-ca and --from-cert need an https URL");
             return Err(unused.hint("--from https://HOST:2379      connect with TLS"));
         }
-        let read = |file: &Path| std::fs::read_to_string(file).map_err(|error| unusable(file, error));
+        let read = |file: &Path| leaseward_os::read_text(file).map_err(|error| unusable(file, error));
         let password = arguments.from_password_file.as_deref().map(read).transpose()?;
         let login = password
             .map(|text| json!({ "name": arguments.from_user, "password": text.trim_end_matches(['\r', '\n']) }));
@@ -160,7 +160,8 @@ fn connector(arguments: &ImportArguments) -> Result<TlsConnector, Diagnostic> {
     let builder = client_builder(Trust::new(arguments.from_ca.as_deref().map(certificates).transpose()?));
     let config = match (&arguments.from_cert, &arguments.from_key) {
         (Some(chain), Some(key)) => {
-            let key = PrivateKeyDer::from_pem_file(key).map_err(|reason| unusable(key, reason))?;
+            let pem = leaseward_os::read_text(key).map_err(|error| unusable(key, error))?;
+            let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|reason| unusable(key, reason))?;
             builder.with_client_auth_cert(certificates(chain)?, key).map_err(|reason| unusable(chain, reason))?
         }
         _ => builder.with_no_client_auth(),

@@ -2,7 +2,6 @@
 //!
 //! Invariant: no error quotes a value of this section that could be a password.
 
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -51,7 +50,7 @@ fn no_url() -> Diagnostic {
 }
 
 fn read(key: &str, path: &Path) -> Result<String, Diagnostic> {
-    fs::read_to_string(path).map_err(|error| {
+    leaseward_os::read_text(path).map_err(|error| {
         Diagnostic::new(Code::LocalFile, format!("leasing.{key}: cannot read {}: {error}", path.display()))
             .hint("create the file with mode 600, owned by the agent's user")
     })

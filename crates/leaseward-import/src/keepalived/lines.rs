@@ -192,9 +192,6 @@ impl Reader<'_> {
         if text.split(['"', '\'']).step_by(2).any(|unquoted| unquoted.contains("${")) {
             return Err(position.error("the line uses a ${NAME} that the file does not define", FIX_RENDER));
         }
-        if text.contains(char::REPLACEMENT_CHARACTER) && !has_password(&text) {
-            return Err(position.error("the line is not valid UTF-8", "convert the file with iconv, then import again"));
-        }
 
         match text.split_once([' ', '\t']) {
             Some(("include" | "includer" | "includem" | "includew" | "includeb" | "includea", pattern)) => {

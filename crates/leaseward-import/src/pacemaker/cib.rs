@@ -26,9 +26,6 @@ pub(super) fn parse<'a>(path: &str, text: &'a str) -> Result<Document<'a>, Impor
     let error = |at: usize, cause: &str, fix| {
         ImportError::new(path, Some(text[..at].bytes().filter(|byte| *byte == b'\n').count() + 1), cause, fix)
     };
-    if let Some(at) = text.find(char::REPLACEMENT_CHARACTER) {
-        return Err(error(at, "the line is not valid UTF-8", "convert the file with iconv, then import again"));
-    }
     if !text.trim_start().starts_with('<') {
         return Err(error(0, "this is not XML", FIX_EXPORT));
     }

@@ -7,9 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{
-    ErrorKind, Read, {self},
-};
+use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -43,13 +41,11 @@ pub(crate) fn read(setting: Option<&str>, server: &Account) -> Result<EnvFile, S
     // The agent's own user has no privilege to gain.
     let user = server.credentials.as_ref();
     let writable = user.and_then(|user| first_writable(Path::new(path), user));
-    let mut bytes = Vec::new();
     let file = open(path, writable.as_deref().zip(user));
-    match file.and_then(|file| file.take(ENV_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)) {
+    match file.and_then(|file| leaseward_os::read_text_from(file, ENV_FILE_BYTES_MAX)) {
         Err(error) if error.kind() == ErrorKind::NotFound && path != setting => Ok(EnvFile::default()),
         Err(error) => Err(error.to_string()),
-        Ok(length) if length > ENV_FILE_BYTES_MAX => Err(format!("larger than {ENV_FILE_BYTES_MAX} bytes")),
-        Ok(_) => parse(&String::from_utf8_lossy(&bytes)).map(|variables| EnvFile { variables, writable }),
+        Ok(text) => parse(&text).map(|variables| EnvFile { variables, writable }),
     }
     .map_err(|reason| format!("read env_file {path}: {reason}"))
 }
@@ -108,7 +104,7 @@ fn open(path: &str, writable: Option<(&Path, &Credentials)>) -> io::Result<File>
 }
 
 pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    let text = text.replace("\r\n", "\n");
     let (mut rest, mut variables) = (text.trim_start(), BTreeMap::new());
     while !rest.is_empty() {
         if rest.starts_with(['#', ';']) {
@@ -125,9 +121,6 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
 
         let mut chars = tail.chars();
         let value = value(&mut chars).ok_or_else(|| invalid("a quote or an escape is not closed"))?;
-        if value.contains(['\0', char::REPLACEMENT_CHARACTER]) {
-            return Err(invalid("the value is not UTF-8 text"));
-        }
         variables.insert(name.to_owned(), value);
         rest = chars.as_str().trim_start();
     }
@@ -171,7 +164,7 @@ mod tests {
     #[test]
     fn values_are_parsed() {
         for (text, expected) in [
-            ("\u{feff}# it's a comment\r\n; another\r\n\r\nA=1\r\n", "1"),
+            ("# it's a comment\r\n; another\r\n\r\nA=1\r\n", "1"),
             ("  export A = two words  \n", "two words"),
             ("A=\" $HOME \\\"x\\\" \\n \"", " $HOME \"x\" \\n "),
             ("A='a\\\nb'", "a\\\nb"),
@@ -185,9 +178,11 @@ mod tests {
 
     #[test]
     fn errors_name_the_line_but_not_its_content() {
-        for text in ["A=1\nsecret\nB=2", "\nB='secret", "#\nB=secret\0"] {
-            let reason = parse(text).unwrap_err();
-            assert!(reason.starts_with("line 2:") && !reason.contains("secret"), "{reason}");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for bytes in [&b"A=1\nsecret\nB=2"[..], b"\nB='secret", b"#\nB=secret\0", b"\xef\xbb\xbf#\nB=secret\xe9"] {
+            std::fs::write(&file, bytes).unwrap();
+            let reason = read(file.path().to_str(), &Account::default()).unwrap_err();
+            assert!(reason.contains(": line 2") && !reason.contains("secret"), "{reason}");
         }
     }
 

@@ -1,8 +1,8 @@
 //! Finds the password: in the password file, the URL, `PGPASSWORD` or a `.pgpass` file, in this order.
 
+use std::env;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::{env, fs};
 
 use super::url::Options;
 use crate::error::DatabaseError;
@@ -35,9 +35,8 @@ pub(super) fn find(
 }
 
 fn read(file: &Path) -> Result<String, DatabaseError> {
-    let text = fs::read_to_string(file)
-        .map_err(|error| DatabaseError::Setup(format!("cannot read the password file {}: {error}", file.display())))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    leaseward_os::read_text(file)
+        .map_err(|error| DatabaseError::Setup(format!("cannot read the password file {}: {error}", file.display())))
 }
 
 /// Returns the password of the first line that matches the host, port, database and user.

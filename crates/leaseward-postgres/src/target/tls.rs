@@ -111,7 +111,9 @@ pub(super) fn connector(
     let mut config = match chain.zip(option("sslkey")) {
         Some((chain, file)) => {
             let expected = "expected an unencrypted key in PEM format, which `openssl pkey` writes";
-            let key = PrivateKeyDer::from_pem_file(file).map_err(|why| unusable(file, format!("{why}; {expected}")))?;
+            let pem = leaseward_os::read_text(file).map_err(|why| unusable(file, format!("{why}; {expected}")))?;
+            let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+                .map_err(|why| unusable(file, format!("{why}; {expected}")))?;
             let key = provider.key_provider.load_private_key(key).map_err(|why| unusable(file, why))?;
             let client_key = CertifiedKey::new(chain, key);
             // Any other error is for the server to judge. It accepts X.509 version 1.

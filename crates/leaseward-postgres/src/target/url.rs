@@ -95,7 +95,7 @@ pub(super) fn unsupported(option: &str, value: &str) -> Option<String> {
 
 /// Adds an option to a connection string of either form.
 pub(super) fn with_option(text: &str, key: &str, value: &str) -> String {
-    let text = text.trim_start_matches('\u{feff}').trim();
+    let text = text.trim();
     if SCHEMES.iter().any(|scheme| text.starts_with(scheme)) {
         return format!("{text}{}{key}={}", if text.contains('?') { '&' } else { '?' }, encode(value));
     }
@@ -125,7 +125,7 @@ pub(super) struct Options(BTreeMap<String, String>);
 
 impl Options {
     pub(super) fn parse(text: &str) -> Result<Self, DatabaseError> {
-        let text = text.trim_start_matches('\u{feff}').trim();
+        let text = text.trim();
         let pairs = SCHEMES.iter().find_map(|scheme| text.strip_prefix(scheme)).map_or_else(|| keywords(text), url)?;
         let mut options = Self(pairs.into_iter().filter(|(_, value)| !value.is_empty()).collect());
         if options.get("ssl") == Some("true") {

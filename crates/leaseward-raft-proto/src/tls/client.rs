@@ -4,9 +4,9 @@
 //! one.
 
 use std::fmt::Debug;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
-use std::{fs, io};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
@@ -108,8 +108,8 @@ pub(super) fn roots<'a>(
 }
 
 fn roots_in(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
-    let text = fs::read(path).map_err(|error| failed("read", path, &error))?;
-    from_pem(&text).and_then(roots).map_err(|error| error.about(path.display()))
+    let text = leaseward_os::read_text(path).map_err(|error| failed("read", path, &error))?;
+    from_pem(text.as_bytes()).and_then(roots).map_err(|error| error.about(path.display()))
 }
 
 /// Returns the certificates in a PEM text: at least one.

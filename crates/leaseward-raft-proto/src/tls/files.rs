@@ -6,7 +6,7 @@ use std::fs::{self};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use leaseward_os::{Durability, Replacement};
+use leaseward_os::{Durability, Replacement, read_text};
 use leaseward_state::tls::{Authority, Trust};
 
 use super::error::failed;
@@ -61,7 +61,7 @@ impl TlsFiles {
     /// If the file is unreadable or damaged.
     pub fn trust(&self) -> Result<Trust, TlsError> {
         let path = self.dir.join("trust");
-        let Some(bytes) = read_if_present(&path)? else { return Ok(Trust::default()) };
+        let Some(bytes) = if_present(&path, fs::read(&path))? else { return Ok(Trust::default()) };
         let decoded = codec::open(TRUST, &bytes).and_then(|payload| codec::decode(TRUST.name, payload));
         decoded.map_err(|error| TlsError::unusable(error).about(path.display()))
     }
@@ -137,11 +137,15 @@ impl TlsFiles {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(path).map_err(|error| failed("read", path, &error))
+    read_text(path).map(String::into_bytes).map_err(|error| failed("read", path, &error))
 }
 
 fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, TlsError> {
-    match fs::read(path) {
+    if_present(path, read_text(path).map(String::into_bytes))
+}
+
+fn if_present(path: &Path, read: io::Result<Vec<u8>>) -> Result<Option<Vec<u8>>, TlsError> {
+    match read {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
         other => other.map(Some).map_err(|error| failed("read", path, &error)),
     }

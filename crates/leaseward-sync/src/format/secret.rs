@@ -74,7 +74,7 @@ impl Key {
         if mode & 0o077 != 0 {
             return Err(unusable(&format!("other users have access (mode {:o}); run chmod 600", mode & 0o777)));
         }
-        let text = std::fs::read_to_string(path).map_err(at("read", path))?;
+        let text = leaseward_os::read_text(path).map_err(at("read", path))?;
         Self::parse(&text).ok_or_else(|| unusable("the file contains no valid key"))
     }
 

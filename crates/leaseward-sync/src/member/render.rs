@@ -262,7 +262,7 @@ impl<'a> Content<'a> {
         if template_readers & !readers(tree, path, mode) != 0 {
             return Err(refuse("more users may read the template than that file; restrict the template's mode"));
         }
-        String::from_utf8(bytes).map(Some).map_err(|_| refuse("the file is not UTF-8"))
+        leaseward_os::decode_text(&bytes).map(Some).map_err(|error| refuse(&error.to_string()))
     }
 }
 

@@ -51,8 +51,8 @@ fn render_template(
     is_secret: bool,
     read: &mut InputReads,
 ) -> Result<Vec<u8>, String> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
-    let (mut environment, text) = environment_for(text);
+    let text = leaseward_os::decode_text(bytes).map_err(|error| error.to_string())?;
+    let (mut environment, text) = environment_for(&text);
     includes.add_to(&mut environment);
     let recorder = Recorder::default();
     let rendered = environment.render_named_str(&includes.path, &text, scope.context(&recorder));
@@ -117,8 +117,8 @@ fn unknown(
 
 /// Checks the syntax of a template. The error quotes nothing of a secret one.
 fn parse(bytes: &[u8], is_secret: bool) -> Result<(), String> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
-    let (environment, text) = environment_for(text);
+    let text = leaseward_os::decode_text(bytes).map_err(|error| error.to_string())?;
+    let (environment, text) = environment_for(&text);
     environment.template_from_str(&text).map(drop).map_err(|error| describe(&error, is_secret))
 }
 

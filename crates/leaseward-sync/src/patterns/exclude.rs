@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use ignore::gitignore::Gitignore;
+use leaseward_os::{decode_text, read_text};
 use leaseward_state::config::exposure::REPOSITORIES;
 use leaseward_state::config::{Manifest, ManifestNode};
 
@@ -33,13 +34,17 @@ pub fn skip_ignored_special_files(excludes: Excludes, ignore: &[String]) -> Excl
     Excludes { special: Patterns::new(ignore).unwrap_or_default(), ..excludes }
 }
 
+fn not_text(error: std::io::Error) -> Error {
+    Error::unusable(IGNORE_FILE, error.to_string())
+}
+
 impl Excludes {
     /// Reads the content of an [`IGNORE_FILE`], and then `patterns`.
     ///
     /// # Errors
-    /// [`Error::Unusable`] for an invalid pattern, or a file that is not UTF-8.
+    /// [`Error::Unusable`] for an invalid pattern, or a file that is not text.
     pub fn new(file: &[u8], patterns: &[String]) -> Result<Self> {
-        Self::after(&[], file, patterns)
+        Self::after(&[], &decode_text(file).map_err(not_text)?, patterns)
     }
 
     /// As [`Excludes::new`], and leaves out repositories. Only a pattern that names one, such as `!.git`, includes it.
@@ -47,19 +52,21 @@ impl Excludes {
     /// # Errors
     /// As [`Excludes::new`].
     pub fn of_source(file: &[u8], patterns: &[String]) -> Result<Self> {
-        let text = String::from_utf8_lossy(file);
-        let lines = text.trim_start_matches('\u{feff}').lines().chain(patterns.iter().map(String::as_str));
+        Self::of_source_text(&decode_text(file).map_err(not_text)?, patterns)
+    }
+
+    fn of_source_text(text: &str, patterns: &[String]) -> Result<Self> {
+        let lines = text.lines().chain(patterns.iter().map(String::as_str));
         let included: Vec<_> =
             lines.filter_map(|it| it.trim_end().strip_prefix('!')).flat_map(|it| it.split('/')).collect();
         let (named, repositories): (Vec<_>, _) = REPOSITORIES.into_iter().partition(|name| included.contains(name));
-        Ok(Self { repositories, ..Self::after(&named, file, patterns)? })
+        Ok(Self { repositories, ..Self::after(&named, text, patterns)? })
     }
 
-    fn after(first: &[&str], file: &[u8], patterns: &[String]) -> Result<Self> {
-        let text = std::str::from_utf8(file).map_err(|_| Error::unusable(IGNORE_FILE, "the file is not UTF-8"))?;
+    fn after(first: &[&str], text: &str, patterns: &[String]) -> Result<Self> {
         let mut rules = rule_builder();
         first.iter().try_for_each(|pattern| add_rule(&mut rules, pattern))?;
-        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        for (number, line) in (1..).zip(text.lines()) {
             if !line.starts_with('#') && !line.trim().is_empty() {
                 add_rule(&mut rules, line)
                     .map_err(|error| Error::unusable(format!("{IGNORE_FILE}:{number}"), error.to_string()))?;
@@ -76,14 +83,14 @@ impl Excludes {
     /// As [`Excludes::new`], and if the file is unreadable or not a regular file.
     pub fn of_directory(directory: &Path, patterns: &[String]) -> Result<Self> {
         let path = directory.join(IGNORE_FILE);
-        let file = match path.symlink_metadata() {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Vec::new(),
+        let text = match path.symlink_metadata() {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => String::new(),
             Ok(metadata) if !metadata.is_file() => {
                 return Err(Error::unusable(IGNORE_FILE, "it must be a regular file"));
             }
-            _ => std::fs::read(&path).map_err(|error| Error::io("read", &path, error))?,
+            _ => read_text(&path).map_err(|error| Error::io("read", &path, error))?,
         };
-        Self::of_source(&file, patterns)
+        Self::of_source_text(&text, patterns)
     }
 
     /// Returns whether a path, or a directory above it, is excluded.
@@ -126,6 +133,15 @@ impl Excludes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lines_in_utf16_exclude_their_files_or_are_refused() {
+        let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+        assert!(Excludes::of_source(&utf16("\u{feff}*.key\r\n"), &[]).unwrap().matches("a.key", false));
+        let appended = [b"*.log\n".to_vec(), utf16("*.key\r\n")].concat();
+        let error = Excludes::of_source(&appended, &[]).unwrap_err().to_string();
+        assert!(error.starts_with(".leasewardignore: line 2 has a NUL byte"), "{error}");
+    }
 
     #[test]
     fn only_a_pattern_that_names_a_repository_includes_it() {

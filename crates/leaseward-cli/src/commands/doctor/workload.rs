@@ -73,7 +73,7 @@ impl Workload {
             }
         }
         for path in policies {
-            let text = std::fs::read_to_string(path).map_err(|error| {
+            let text = leaseward_os::read_text(path).map_err(|error| {
                 Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
                     .hint("pass a config policy file to --policy")
             })?;

@@ -112,7 +112,7 @@ impl RemoteSettings {
     /// Builds the settings from the arguments.
     pub(super) fn from_arguments(arguments: &RemoteRun) -> Result<Self, Diagnostic> {
         if let Some(path) = &arguments.config {
-            let text = std::fs::read_to_string(path).map_err(|error| {
+            let text = leaseward_os::read_text(path).map_err(|error| {
                 Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
             })?;
             let settings = Self::parse(&text, path)?;

@@ -36,7 +36,7 @@ impl SettingsFile {
     /// Reads the file, if it exists, and adds the flags.
     pub(super) fn open(arguments: &SetupArguments) -> Result<Self, Diagnostic> {
         let path = arguments.config.clone();
-        let saved = match fs::read_to_string(&path) {
+        let saved = match leaseward_os::read_text(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             other => Some(other.map_err(|error| failed("read", &path, &error))?),
         };

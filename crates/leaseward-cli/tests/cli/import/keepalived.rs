@@ -56,7 +56,7 @@ fn execute(command: &Value) -> std::process::Output {
 fn layout_does_not_change_the_result() {
     let plain = with_script("script \"/bin/check #1 !\" ; interval 2", "priority 120");
     let utf16: Vec<u8> = format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let layouts: [Vec<u8>; 9] = [
+    let layouts: [Vec<u8>; 8] = [
         plain.replace('\n', "\r\n").into(),
         plain.replace(" 120", "\t \t120\t").replace('\n', "\n\t").into(),
         plain.replace('\n', " # {{ it's \" }\n! comment {\n").into(),
@@ -64,7 +64,6 @@ fn layout_does_not_change_the_result() {
         plain.replace(" {\n", "{").replace("\n}\n", "}").into(),
         plain.replace("\"/bin/check #1 !\"", "'/bin/check \\#1 \\!'").into(),
         format!("\u{feff}{plain}").into(),
-        [b"# \xd6\xf7\xbb\xfa\n", plain.as_bytes()].concat(),
         utf16,
     ];
     let expected = import(&[&plain]);
@@ -96,7 +95,6 @@ fn malformed_file_gets_its_line_and_cause() {
         (&instance("virtual_ipaddress { 10.0.0.6/33 }"), 4, "not an address"),
         (&instance("virtual_routes { default via <gateway> }"), 4, "placeholder"),
         ("vrrp_instance A {\nvirtual_ipaddress { fe80::1/64 }\n}", 2, "needs an interface"),
-        ("a\n\0", 2, "NUL"),
         (&deep, 33, "nested"),
         ("$A=${A}${A}\n${A}", 2, "longer than"),
         ("$A=$A\n$A", 2, "expands to more than"),
@@ -104,6 +102,10 @@ fn malformed_file_gets_its_line_and_cause() {
     ] {
         let error = try_import(&[text]).expect_err(text);
         assert!(error.line == Some(line) && error.cause.contains(cause), "{text}: {error}");
+    }
+    for (bytes, cause) in [(&b"a\n\0"[..], "line 2 has a NUL"), (b"a\n# \xd6\xf7\n", "line 2 is not valid UTF-8")] {
+        let error = try_import(&[bytes]).expect_err("it is not text");
+        assert!(error.cause.contains(cause), "{error}");
     }
 }
 

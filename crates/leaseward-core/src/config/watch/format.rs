@@ -33,7 +33,7 @@ impl Format {
 
     /// Parses a file. The error is a single line.
     pub(crate) fn read<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, String> {
-        let text = std::str::from_utf8(bytes).map_err(|error| format!("the file is not UTF-8: {error}"))?;
+        let text = &leaseward_os::decode_text(bytes).map_err(|error| error.to_string())?;
         match self {
             Self::Toml => toml::from_str(text).map_err(|error| {
                 let position = error.span().map_or_else(String::new, |span| position(text, span.start));
@@ -74,6 +74,7 @@ mod tests {
         let read = |file: &str, text: &str| Format::for_file(file).unwrap().read::<Limits>(text.as_bytes()).unwrap();
         assert_eq!(read("limits.toml", "max = 5\n"), Limits { max: 5 });
         assert_eq!(read("conf.d/limits.json", r#"{"max": 6}"#), Limits { max: 6 });
+        assert_eq!(read("marked.json", "\u{feff}{\"max\": 7}"), Limits { max: 7 });
         for unknown in ["limits.yaml", "limits", "toml", "conf.toml/limits", "a.TOML", ""] {
             let error = Format::for_file(unknown).unwrap_err();
             assert_eq!(error.code(), "LW0101");
@@ -88,7 +89,7 @@ mod tests {
             ("a.toml", b"max = \n", "string values must be quoted, expected literal string at line 1 column 7"),
             ("a.toml", b"min = 1\n", "unknown field `min`, expected `max` at line 1 column 1"),
             ("a.toml", b"\"two\\nlines\" = 1\n", "unknown field `two lines`, expected `max` at line 1 column 1"),
-            ("a.toml", b"max = \xff\n", "the file is not UTF-8: invalid utf-8 sequence of 1 bytes from index 6"),
+            ("a.toml", b"max = \xff\n", "line 1 is not valid UTF-8; save the file as UTF-8 text"),
             ("a.json", b"{\"max\": -1}", "invalid value: integer `-1`, expected u32 at line 1 column 10"),
             ("a.json", b"{\"max\": 1", "EOF while parsing an object at line 1 column 9"),
             ("a.json", b"", "EOF while parsing a value at line 1 column 0"),

@@ -19,7 +19,7 @@ pub(crate) fn resolve(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Va
     if bytes.len() > VARS_BYTES_MAX {
         return Err(format!("the file has more than {VARS_BYTES_MAX} bytes: move long texts to included files"));
     }
-    let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
+    let text = leaseward_os::decode_text(bytes).map_err(|error| error.to_string())?;
 
     let quote = |text: &str| match is_secret {
         true => String::new(),
