@@ -111,6 +111,32 @@ async fn links_leave_a_set_only_by_its_policy_and_are_never_written_through() {
 }
 
 #[tokio::test]
+async fn certbot_directory_is_published_through_its_links() {
+    script(
+        r#"
+        umask 022; mkdir -m 700 live archive; mkdir live/example.com archive/example.com
+        renew() { for name in fullchain privkey; do
+            echo $name$1 >archive/example.com/$name$1.pem
+            ln -sf ../../archive/example.com/$name$1.pem live/example.com/$name.pem
+        done; chmod 600 archive/*/privkey*; }
+        renew 1; fails publish app --from live/example.com; grep -- --dereference why
+        for version in 1 2; do
+            renew $version; lw publish app --from live/example.com --dereference --if-changed
+            test ! -L $m2/privkey.pem; test "$(cat $m2/privkey.pem) $(stat -c %a $m2/privkey.pem)" = "privkey$version 600"
+        done
+        lw verify app --dir live/example.com --dereference
+        test $(lw render app fullchain.pem --machine m2 --from live/example.com --dereference) = fullchain2
+
+        lw policy secret key="'$(lw key k --create)'" members.role=none
+        lw publish secret --from live --dereference --key k --no-wait
+        test $(lw get secret example.com/privkey.pem --key k) = privkey2
+        rm archive/*/privkey2.pem; fails publish app --from live/example.com --dereference; grep 'privkey.pem.*dangles' why
+    "#,
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn nginx_and_ssl_trees_keep_their_links_and_owners() {
     script(r#"
         if ! { [ $(id -u) = 0 ] && unshare -mn ls /etc/nginx /usr/sbin/nginx /usr/bin/openssl /etc/ssl/certs/*.0; } >&2; then

@@ -5,6 +5,7 @@ pub(crate) mod acl;
 pub(crate) mod binds;
 pub(crate) mod cwd;
 pub(crate) mod dir;
+pub(crate) mod following;
 pub(crate) mod kernel;
 pub(crate) mod listing;
 pub(crate) mod location;

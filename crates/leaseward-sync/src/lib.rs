@@ -62,8 +62,10 @@ pub use member::template::syntax::has_syntax;
 pub use origin::Origin;
 pub use patterns::exclude::skip_ignored_special_files;
 pub use scan::modes::{narrow_modes, narrow_scanned, narrowed_mode, private_mode};
-pub use scan::top::{SourceKind, SourceTop, mode_within};
-pub use scan::{ScanRules, Scanned, paths_with_acl, pieces, resolve_source, scan};
+pub use scan::top::{SourceKind, SourceTop};
+pub use scan::{
+    ScanRules, Scanned, mode_within, paths_behind_private_directories, paths_with_acl, pieces, resolve_source, scan,
+};
 pub use store::{BlobStore, stored};
 pub use work_files::is_work_file;
 

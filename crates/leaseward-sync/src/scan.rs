@@ -1,7 +1,7 @@
 //! Scans a directory into a manifest and chunks for publishing.
 //!
 //! Invariants:
-//! - Nothing outside the directory is read, whatever links it contains.
+//! - Nothing outside the directory is read, whatever links it contains, unless the rules say to follow them.
 //! - Entries that members cannot reproduce (devices, sockets, setuid files, links out of the tree) are rejected with
 //!   their paths. A directory keeps only its permission bits.
 //! - An ACL is not published, and its mask does not become the permissions of the group.
@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use fastcdc::v2020::{FastCDC, StreamCDC};
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
-use rustix::fs::Stat;
+use rustix::fs::{Mode, OFlags, Stat};
 
 use crate::error::{Error, Result, at};
 use crate::format::manifest;
@@ -34,8 +34,7 @@ use crate::format::record::Stamp;
 use crate::format::tables::DigestMap;
 use crate::fs::acl::Acl;
 use crate::fs::dir::{Dir, Kind, Parents, kind, link_target, read_range};
-use crate::fs::listing;
-use crate::fs::{owner, xattr};
+use crate::fs::{following, listing, owner, xattr};
 use crate::limits::{
     CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET, FILE_OPEN_COST_BYTES, HASH_QUEUE_CHUNKS, SCAN_CACHE_BYTES,
     SCAN_FILES_AT_ONCE,
@@ -47,7 +46,7 @@ use crate::{EncodedManifest, digest_of, parallel};
 #[derive(Debug)]
 pub struct Scanned {
     manifest: Arc<EncodedManifest>,
-    root: Dir,
+    root: Root,
     locations: DigestMap<ChunkLocation>,
     /// Each entry's stamp from before it was read, or the default stamp if that would not prove its content.
     stamps: Vec<Stamp>,
@@ -59,6 +58,35 @@ pub struct Scanned {
     owners: BTreeSet<(u32, u32)>,
     /// The entries that have an ACL.
     with_acl: BTreeSet<usize>,
+    /// The followed links that lost permissions, because their targets are in private directories.
+    guarded: Vec<String>,
+}
+
+/// The scanned directory.
+#[derive(Debug)]
+struct Root {
+    dir: Dir,
+    /// If links are followed: the real path of each entry.
+    real_paths: BTreeMap<String, PathBuf>,
+}
+
+impl Root {
+    /// Opens a file or a directory of the tree.
+    fn open(&self, parents: &mut Parents<'_>, path: &str) -> Result<File> {
+        if let Some(real) = self.real_paths.get(path) {
+            let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            return Ok(rustix::fs::open(real, flags, Mode::empty()).map_err(at("open", real))?.into());
+        }
+        let (dir, name) = parents.resolve(path)?;
+        dir.file(name)
+    }
+}
+
+/// Returns the followed links that are more private than their targets' own modes, because of the directories above
+/// those.
+#[must_use]
+pub fn paths_behind_private_directories(scanned: &Scanned) -> &[String] {
+    &scanned.guarded
 }
 
 /// Returns the paths whose ACL the version lacks.
@@ -118,18 +146,26 @@ pub fn scan(directory: &Path) -> Result<Scanned> {
     scan_all(directory, ScanRules::default(), StatCache::default, 0, &|_| true)
 }
 
-/// What a set's policy says about scanning.
+/// What a set's policy and its publisher say about scanning.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScanRules {
     xattrs: bool,
     links: Links,
+    follows_links: bool,
 }
 
 impl ScanRules {
     /// Returns the rules of a policy with these values of `xattrs` and `links`.
     #[must_use]
     pub fn new(xattrs: bool, links: Links) -> Self {
-        Self { xattrs, links }
+        Self { xattrs, links, follows_links: false }
+    }
+
+    /// Sets whether each link is replaced by what it leads to. The result has no permission that the directories above
+    /// the target deny.
+    #[must_use]
+    pub fn following_links(self, follows_links: bool) -> Self {
+        Self { follows_links, ..self }
     }
 
     /// Like [`scan`], with only the paths that `is_included` accepts. It must also accept their parent directories.
@@ -145,7 +181,10 @@ impl ScanRules {
         cache_path: Option<&Path>,
         is_included: &(dyn Fn(&str) -> bool + Sync),
     ) -> Result<Scanned> {
-        let Some(cache_path) = cache_path else { return scan_all(directory, self, StatCache::default, 0, is_included) };
+        // The cache knows one file system, and links can lead to others.
+        let Some(cache_path) = cache_path.filter(|_| !self.follows_links) else {
+            return scan_all(directory, self, StatCache::default, 0, is_included);
+        };
         std::thread::scope(|scope| {
             // Load the cache while the directory is listed, because both take about as long.
             let cached = scope.spawn(|| StatCache::load(cache_path));
@@ -157,21 +196,30 @@ impl ScanRules {
 
 fn scan_all(
     directory: &Path,
-    ScanRules { xattrs, links }: ScanRules,
+    ScanRules { xattrs, links, follows_links }: ScanRules,
     load_cache: impl FnOnce() -> StatCache,
     cache_bytes: usize,
     is_included: &(dyn Fn(&str) -> bool + Sync),
 ) -> Result<Scanned> {
-    let root = Dir::open(directory)?;
+    let mut root = Root { dir: Dir::open(directory)?, real_paths: BTreeMap::new() };
     let mut manifest = Manifest { xattrs: xattrs.then(BTreeMap::new), ..Manifest::default() };
-    let listed = listing::list(&root, is_included)?;
+    let (mut listed, mut guards) = (Vec::new(), Vec::new());
+    if follows_links {
+        for entry in following::list(directory, is_included)? {
+            root.real_paths.insert(entry.path.clone(), entry.real);
+            guards.push(entry.guard);
+            listed.push((entry.path, Box::new(entry.stat)));
+        }
+    } else {
+        listed = listing::list(&root.dir, is_included)?;
+    }
     let (mut unread, mut stamps, mut owners) = (Vec::new(), Vec::with_capacity(listed.len()), BTreeSet::new());
     manifest.entries.reserve_exact(listed.len());
 
     let cache = load_cache();
-    let mut parents = Parents::new(&root);
-    let mut cursor = cache.walk(root.device_with_stable_inodes()?);
-    let mut refused = Vec::new();
+    let mut parents = Parents::new(&root.dir);
+    let mut cursor = cache.walk(root.dir.device_with_stable_inodes()?);
+    let (mut refused, mut has_refused_link) = (Vec::new(), false);
     for (path, stat) in listed {
         let is_file = kind(&stat) == Kind::File;
         owners.insert((stat.st_uid, stat.st_gid));
@@ -181,8 +229,9 @@ fn scan_all(
                 if is_file {
                     unread.push(manifest.entries.len());
                 }
-                match scan_entry(&path, &root, &mut parents, &stat, links) {
+                match scan_entry(&path, &root.dir, &mut parents, &stat, links) {
                     Err(Error::IllegalTree { path, why }) => {
+                        has_refused_link |= kind(&stat) == Kind::Symlink;
                         refused.push((path, why));
                         continue;
                     }
@@ -192,17 +241,19 @@ fn scan_all(
         };
 
         let stamp = Stamp::from_stat(&stat);
-        stamps.push(if is_file && stamp.is_old_enough() { stamp } else { Stamp::default() });
+        stamps.push(if is_file && !follows_links && stamp.is_old_enough() { stamp } else { Stamp::default() });
         if let Some(by_path) = &mut manifest.xattrs
             && is_file
         {
-            let (dir, name) = parents.resolve(&path)?;
-            let attributes = xattr::read(&dir.file(name)?, &dir.path().join(name))?;
+            let attributes = xattr::read(&root.open(&mut parents, &path)?, &directory.join(&path))?;
             if !attributes.is_empty() {
                 by_path.insert(path.clone(), attributes);
             }
         }
         manifest.entries.push(ManifestEntry { path, node });
+    }
+    if let Some((_, why)) = refused.last_mut().filter(|_| has_refused_link) {
+        why.push_str("; to publish what the links lead to, use --from DIR --dereference");
     }
     Error::reject_paths(refused)?;
 
@@ -210,7 +261,7 @@ fn scan_all(
     let mut with_acl = chunk_files(&root, &mut manifest.entries, &unread, &chunk_cache)?;
     for (index, ManifestEntry { path, node }) in manifest.entries.iter_mut().enumerate() {
         if let ManifestNode::Directory { mode } = node
-            && let Some(acl) = Acl::of(root.child(&*path)?, &directory.join(&*path))?
+            && let Some(acl) = Acl::of(root.open(&mut parents, path)?, &directory.join(&*path))?
         {
             *mode = acl.published_mode(*mode);
             with_acl.insert(index);
@@ -219,6 +270,7 @@ fn scan_all(
     // The cache does not record ACLs.
     with_acl.iter().for_each(|entry| stamps[*entry] = Stamp::default());
 
+    let guarded = apply_guards(&mut manifest.entries, &guards);
     manifest::check_with(&manifest, links)?;
     let locations = locations(&manifest);
     let read = unread.into_iter().collect();
@@ -231,7 +283,29 @@ fn scan_all(
         chunk_cache,
         owners,
         with_acl,
+        guarded,
     })
+}
+
+/// Takes from each entry the permissions that its guard denies. Returns the paths that lost any.
+fn apply_guards(entries: &mut [ManifestEntry], guards: &[u32]) -> Vec<String> {
+    let mut guarded = Vec::new();
+    for (ManifestEntry { path, node }, guard) in entries.iter_mut().zip(guards) {
+        if let ManifestNode::File { mode, .. } | ManifestNode::Directory { mode } = node
+            && *mode != mode_within(*mode, *guard)
+        {
+            *mode = mode_within(*mode, *guard);
+            guarded.push(path.clone());
+        }
+    }
+    guarded
+}
+
+/// Returns `mode` without the permissions of the group, or of others, if they cannot enter a directory.
+#[must_use]
+pub fn mode_within(mode: u32, directory_mode: u32) -> u32 {
+    let denied = [(0o010, 0o070), (0o001, 0o007)].into_iter().filter(|(search, _)| directory_mode & search == 0);
+    denied.fold(mode, |mode, (_, class)| mode & !class)
 }
 
 fn locations(manifest: &Manifest) -> DigestMap<ChunkLocation> {
@@ -286,7 +360,7 @@ fn permissions(stat: &Stat, full_path: impl Fn() -> PathBuf) -> Result<u32> {
 
 /// Reads and chunks the `unread` files. Returns those that have an ACL.
 fn chunk_files(
-    root: &Dir,
+    root: &Root,
     entries: &mut [ManifestEntry],
     unread: &[usize],
     chunk_cache: &ChunkCache,
@@ -301,13 +375,12 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn chunk_batch(root: &Dir, files: &mut [(usize, &mut ManifestEntry)], chunk_cache: &ChunkCache) -> Result<Vec<usize>> {
-    let (mut parents, mut with_acl) = (Parents::new(root), Vec::new());
+fn chunk_batch(root: &Root, files: &mut [(usize, &mut ManifestEntry)], chunk_cache: &ChunkCache) -> Result<Vec<usize>> {
+    let (mut parents, mut with_acl) = (Parents::new(&root.dir), Vec::new());
     for (index, ManifestEntry { path, node }) in files {
         let ManifestNode::File { mode, size, digest, chunks } = node else { continue };
-        let (dir, name) = parents.resolve(path)?;
-        let file = dir.file(name)?;
-        let path = dir.path().join(name);
+        let file = root.open(&mut parents, path)?;
+        let path = root.dir.path().join(path.as_str());
         let acl = Acl::of(&file, &path)?;
         (*size, *digest, *chunks) = scan_file(file, path, *mode, chunk_cache)?;
         if let Some(acl) = acl {
@@ -397,13 +470,14 @@ impl Scanned {
         let locations = locations(&manifest);
         Self {
             manifest,
-            root,
+            root: Root { dir: root, real_paths: BTreeMap::new() },
             locations,
             stamps: Vec::new(),
             read: HashSet::new(),
             chunk_cache: ChunkCache::default(),
             owners: BTreeSet::new(),
             with_acl: BTreeSet::new(),
+            guarded: Vec::new(),
         }
     }
 
@@ -420,7 +494,7 @@ impl Scanned {
         let only = self.owners.first().filter(|_| self.owners.len() == 1 && original.is_none()).copied();
         let ids = |path: &str| {
             only.or_else(|| {
-                let stat = rustix::fs::lstat(original.unwrap_or(self.root.path()).join(path)).ok()?;
+                let stat = rustix::fs::stat(original.unwrap_or(self.root.dir.path()).join(path)).ok()?;
                 Some((stat.st_uid, stat.st_gid))
             })
         };
@@ -492,7 +566,9 @@ impl Scanned {
         let bytes = self.read_unverified(digest)?;
         if digest_of(&bytes) != digest {
             let location = self.locations.get(&digest).ok_or(Error::BlobMissing { digest })?;
-            return Err(Error::Changed { path: self.root.path().join(&self.manifest.entries[location.entry].path) });
+            return Err(Error::Changed {
+                path: self.root.dir.path().join(&self.manifest.entries[location.entry].path),
+            });
         }
         Ok(bytes)
     }
@@ -504,8 +580,11 @@ impl Scanned {
     pub(crate) fn read_unverified(&self, digest: Digest) -> Result<Vec<u8>> {
         let location = self.locations.get(&digest).ok_or(Error::BlobMissing { digest })?;
         let relative = &self.manifest.entries[location.entry].path;
-        let path = self.root.path().join(relative);
-        let file = self.root.file(relative).map_err(|_| Error::Changed { path: path.clone() })?;
+        let path = self.root.dir.path().join(relative);
+        let file = self
+            .root
+            .open(&mut Parents::new(&self.root.dir), relative)
+            .map_err(|_| Error::Changed { path: path.clone() })?;
         read_range(&file, location.offset, location.size, &path)
     }
 }

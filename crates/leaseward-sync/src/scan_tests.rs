@@ -9,6 +9,57 @@ fn scan_cached(directory: &Path, cache_path: &Path) -> Result<Scanned> {
     ScanRules::new(false, Links::Inside).scan(directory, Some(cache_path), &|_| true)
 }
 
+/// Scans `live` with its links followed, after a script has run beside it.
+fn scan_following(script: &str) -> (tempfile::TempDir, Result<Scanned>) {
+    let temp = tempfile::tempdir().unwrap();
+    let script = format!("umask 022; mkdir live; {script}");
+    assert!(std::process::Command::new("sh").args(["-ec", &script]).current_dir(&temp).status().unwrap().success());
+    let rules = ScanRules::default().following_links(true);
+    let scanned = rules.scan(&temp.path().join("live"), None, &|path| path != "excluded");
+    (temp, scanned)
+}
+
+#[test]
+fn followed_links_give_their_targets_and_stay_as_private() {
+    let (temp, scanned) = scan_following(
+        "mkdir -m 700 archive; mkdir archive/a open; echo 1 >archive/a/old; echo 2 >open/key; chmod 600 open/key
+         echo 3 >open/cert; cd live; ln -s ../archive/a/old ../open/key .; ln -s key twice; ln -s ../open dir
+         ln -s ../archive/a hidden; ln -s nowhere excluded",
+    );
+    let scanned = scanned.unwrap();
+    // A renewal during the upload does not change the version.
+    fs::remove_file(temp.path().join("live/key")).unwrap();
+    symlink("../open/cert", temp.path().join("live/key")).unwrap();
+
+    let describe = |ManifestEntry { path, node }: &ManifestEntry| match node {
+        ManifestNode::File { mode, chunks, .. } => {
+            format!("{path} {mode:o} {}", char::from(scanned.read(chunks[0].digest).unwrap()[0]))
+        }
+        ManifestNode::Directory { mode } => format!("{path}/ {mode:o}"),
+        ManifestNode::Symlink { .. } => panic!("{path} is still a link"),
+    };
+    assert_eq!(
+        scanned.manifest().entries.iter().map(describe).collect::<Vec<_>>().join(", "),
+        "dir/ 755, dir/cert 644 3, dir/key 600 2, hidden/ 700, hidden/old 644 1, key 600 2, old 600 1, twice 600 2"
+    );
+    assert_eq!(paths_behind_private_directories(&scanned), ["hidden", "old"]);
+}
+
+#[test]
+fn link_that_cannot_be_followed_is_refused_with_its_cause() {
+    for (script, cause) in [
+        ("ln -s gone live/a", "dangles"),
+        ("ln -s b live/a; ln -s a live/b", "loop of links"),
+        ("ln -s . live/a", "forms a loop"),
+        ("ln -s .. live/a", "forms a loop"),
+        ("mkdir out; ln -s ../out live/a; ln -s ../live out/back", "forms a loop"),
+        ("mkfifo pipe; ln -s ../pipe live/a", "pipes"),
+    ] {
+        let error = scan_following(script).1.unwrap_err();
+        assert!(matches!(error, Error::IllegalTree { .. }) && error.to_string().contains(cause), "{script}: {error}");
+    }
+}
+
 #[test]
 fn distinct_owners_are_counted() {
     let dir = tempfile::tempdir().unwrap();

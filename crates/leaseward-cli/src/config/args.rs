@@ -97,6 +97,9 @@ pub(crate) enum ConfigCommand {
         /// Skip paths that match this gitignore pattern; repeat for several.
         #[arg(long, value_name = "PATTERN", requires = "from", conflicts_with = "version")]
         exclude: Vec<String>,
+        /// Follow the directory's symbolic links, as `publish --dereference` does.
+        #[arg(long, requires = "from", conflicts_with = "version")]
+        dereference: bool,
         /// Key file of an encrypted set.
         #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
         key: Option<PathBuf>,
@@ -137,6 +140,9 @@ pub(crate) enum ConfigCommand {
         /// Skip paths that match this gitignore pattern; repeat for several.
         #[arg(long, value_name = "PATTERN")]
         exclude: Vec<String>,
+        /// Follow the directory's symbolic links, as `publish --dereference` does.
+        #[arg(long)]
+        dereference: bool,
         /// Version to compare against. Default: the latest.
         #[arg(long, value_parser = crate::value::version)]
         version: Option<u64>,
@@ -297,6 +303,9 @@ pub(crate) struct PublishArguments {
     /// .leasewardignore. Repositories such as .git are always left out, unless a pattern such as '!.git' includes them.
     #[arg(long, value_name = "PATTERN")]
     pub(crate) exclude: Vec<String>,
+    /// Publish the file or directory that each symbolic link leads to, even outside DIR, instead of the link.
+    #[arg(long, conflicts_with_all = ["tar", "from_member"])]
+    pub(crate) dereference: bool,
     /// Create no version if the latest one is identical.
     #[arg(long)]
     pub(crate) if_changed: bool,

@@ -89,7 +89,11 @@ pub(super) fn warn_about_links(
             "publish the targets, or exclude the links",
         ),
         (into_source, "absolute links into the source dangle on members without that directory", "make them relative"),
-        (outside, "links that leave the set dangle on members without their targets", "check that members have them"),
+        (
+            outside,
+            "links that leave the set dangle on members without their targets",
+            "check that members have them, or publish the targets with --dereference",
+        ),
     ] {
         if !links.is_empty() {
             note!("warning: {set}: {problem}: {}; {fix}", format_paths(&links));

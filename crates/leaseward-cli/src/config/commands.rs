@@ -34,15 +34,19 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
                 None => diff::of_versions(session, &set, from.unwrap_or(0), to, &exclude).await,
             };
         }
-        ConfigCommand::Render { set, path, machine, version, from, exclude, key } => {
-            let input = from.map_or(render::Input::Version(version), |from| render::Input::Directory { from, exclude });
+        ConfigCommand::Render { set, path, machine, version, from, exclude, dereference, key } => {
+            let input = from.map_or(render::Input::Version(version), |from| render::Input::Directory {
+                from,
+                exclude,
+                dereference,
+            });
             render::run(session, &set, &machine, input, path, key).await?;
         }
         ConfigCommand::Pull { set, to, tar, version, key } => {
             export::pull(session, &set, to, tar, version, key).await?;
         }
-        ConfigCommand::Verify { set, dir, exclude, version, key } => {
-            return export::verify(session, &set, &dir, &exclude, version, key).await;
+        ConfigCommand::Verify { set, dir, exclude, dereference, version, key } => {
+            return export::verify(session, &set, &dir, &exclude, dereference, version, key).await;
         }
         ConfigCommand::History { set } => {
             session

@@ -235,6 +235,7 @@ pub(super) async fn verify(
     set: &str,
     dir: &Path,
     exclude: &[String],
+    dereference: bool,
     version: Option<u64>,
     key: Option<PathBuf>,
 ) -> Result<u8, Diagnostic> {
@@ -250,11 +251,11 @@ pub(super) async fn verify(
     let ignored = Patterns::new(&policy.ignore).map_err(refused)?;
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));
-    let excludes = Excludes::of_directory(dir, exclude).map_err(refused)?;
+    let excludes = Excludes::of_directory(dir, exclude, dereference).map_err(refused)?;
     listing.entries.retain(|entry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory));
 
     let root = local_path.clone();
-    let rules = ScanRules::new(xattrs, policy.links());
+    let rules = ScanRules::new(xattrs, policy.links()).following_links(dereference);
     let ignore = policy.ignore.clone();
     let is_included = move |path: &str| !ignored.ignores(path) && excludes.keeps(&root, path);
     let scanned = spawn_blocking(move || rules.scan(&local_path, None, &is_included))

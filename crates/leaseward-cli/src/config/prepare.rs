@@ -14,7 +14,8 @@ use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::check_overlays;
 use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
 use leaseward_sync::{
-    Origin, ScanRules, SourceTop, narrow_scanned, paths_with_acl, resolve_source, skip_ignored_special_files,
+    Origin, ScanRules, SourceTop, narrow_scanned, paths_behind_private_directories, paths_with_acl, resolve_source,
+    skip_ignored_special_files,
 };
 
 use super::contents::read_key;
@@ -38,6 +39,7 @@ const ROLLED_BACK_RETRY_AFTER: Duration = Duration::from_hours(1);
 pub(super) struct Options {
     pub(super) key: Option<PathBuf>,
     pub(super) exclude: Vec<String>,
+    pub(super) dereference: bool,
     pub(super) if_changed: bool,
     pub(super) keep_modes: bool,
     /// The directory is an unpacked archive, whose owners were reported when it was read.
@@ -150,7 +152,7 @@ pub(super) async fn prepare_directory(
     let from: &Path = &resolve_source(from).map_err(refused)?;
     let origin = origin::of(session, set, from).await;
     let policy_request = policy(session, set);
-    let excludes = Excludes::of_directory(from, &options.exclude).map_err(refused)?;
+    let excludes = Excludes::of_directory(from, &options.exclude, options.dereference).map_err(refused)?;
     let key = read_key(options.key.clone())?;
 
     let (mut tree, sealed, policy) = match &key {
@@ -171,7 +173,7 @@ pub(super) async fn prepare_directory(
             check_policy_key(set, &policy, Some(key))?;
             let to = temp.path().join("tree");
             let excludes = skip_ignored_special_files(excludes, &policy.ignore);
-            TreeEncryptor::new(key, policy.xattrs, policy.overlays).excluding(excludes).directory(from, &to, "")?;
+            TreeEncryptor::new(key, policy.xattrs, policy.overlays).excluding(excludes).tree(from, &to)?;
             (
                 Tree::scan(&to, ScanRules::new(policy.xattrs, policy.links()), Excludes::default()).await?,
                 Some(temp),
@@ -181,6 +183,13 @@ pub(super) async fn prepare_directory(
     };
 
     checks::warn_about_acls(set, &paths_with_acl(&tree.scanned));
+    if let guarded @ [_, ..] = paths_behind_private_directories(&tree.scanned) {
+        note!(
+            "{set}: links lead into private directories, so these paths are private too: {}; for a program under \
+             another user, name the user in the policy's `owner`",
+            checks::format_paths(guarded)
+        );
+    }
     if sealed.is_none() && !options.keep_modes {
         permissions::warn_about_narrowed(set, &narrow_scanned(&mut tree.scanned), "--keep-modes");
     }

@@ -28,13 +28,14 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
         from_member,
         also,
         exclude,
+        dereference,
         if_changed,
         keep_modes,
         key,
         message,
         if_version,
     } = arguments;
-    let options = Options { key, exclude, if_changed, keep_modes, is_unpacked: tar.is_some() };
+    let options = Options { key, exclude, dereference, if_changed, keep_modes, is_unpacked: tar.is_some() };
     match (from, tar, from_member) {
         (Some(from), _, _) if !also.is_empty() => {
             multi_publish::publish(session, Part { set, from, if_version }, &also, &options, message).await

@@ -35,7 +35,7 @@ pub(super) enum Input {
     /// A published version, by default the newest.
     Version(Option<u64>),
     /// A local directory, as `publish` would read it.
-    Directory { from: PathBuf, exclude: Vec<String> },
+    Directory { from: PathBuf, exclude: Vec<String>, dereference: bool },
 }
 
 pub(super) async fn run(
@@ -71,9 +71,9 @@ pub(super) async fn run(
             let version = listing(session, set, number).await?.version;
             (manifest::decode(&blob(session, &version.manifest).await?).map_err(refused)?, None)
         }
-        Input::Directory { from, exclude } => {
+        Input::Directory { from, exclude, dereference } => {
             let from = resolve_source(&from).map_err(refused)?;
-            let excludes = Excludes::of_directory(&from, &exclude).map_err(refused)?;
+            let excludes = Excludes::of_directory(&from, &exclude, dereference).map_err(refused)?;
             let excludes = skip_ignored_special_files(excludes, &spec.ignore);
             let scanned = Tree::scan(&from, leaseward_sync::ScanRules::new(false, spec.links), excludes).await?.scanned;
             (scanned.manifest().clone(), Some(scanned))

@@ -53,7 +53,7 @@ impl Tree {
     /// Reads a directory, with the extended attributes of its files if the set keeps them.
     pub(crate) async fn scan(from: &Path, rules: ScanRules, excludes: Excludes) -> Result<Self, Diagnostic> {
         let (dir, scan_cache) = (from.to_owned(), scan_cache_path(from));
-        let cache_path = scan_cache.clone();
+        let (cache_path, rules) = (scan_cache.clone(), rules.following_links(excludes.follows_links()));
         let scanned = blocking(move || rules.scan(&dir, cache_path.as_deref(), &|path| excludes.keeps(&dir, path)));
         Ok(Self { scanned: scanned.await?, scan_cache })
     }

@@ -64,6 +64,7 @@ pub struct PublishRequest {
     allows_empty: bool,
     if_changed: bool,
     keeps_modes: bool,
+    follows_links: bool,
     exclude: Vec<String>,
 }
 
@@ -82,6 +83,7 @@ impl PublishRequest {
             allows_empty: false,
             if_changed: false,
             keeps_modes: false,
+            follows_links: false,
             exclude: Vec::new(),
         }
     }
@@ -129,6 +131,12 @@ impl PublishRequest {
     /// permission of the group and of others, and a warning is logged.
     pub fn keep_modes(self) -> Self {
         Self { keeps_modes: true, ..self }
+    }
+
+    /// Lets [`PublishRequest::directory`] publish what each symbolic link leads to, even outside the directory. Such a
+    /// file loses the permissions that the directories above it deny. A link that dangles or loops is an error.
+    pub fn dereference(self) -> Self {
+        Self { follows_links: true, ..self }
     }
 
     /// Adds or replaces one file and keeps the others, like `leaseward config put`. Creates the set if necessary.
@@ -219,10 +227,11 @@ impl PublishRequest {
 
     fn scan(&self, from: &Path, spec: &SetSpec) -> Result<(Scanned, Option<TempDir>)> {
         let from = &resolve_source(from)?;
-        let excludes = skip_ignored_special_files(Excludes::of_directory(from, &self.exclude)?, &spec.ignore);
+        let excludes = Excludes::of_directory(from, &self.exclude, self.follows_links)?;
+        let excludes = skip_ignored_special_files(excludes, &spec.ignore);
         let Some(key) = &self.key else {
-            let mut scanned =
-                ScanRules::new(spec.xattrs, spec.links).scan(from, None, &|path| excludes.keeps(from, path))?;
+            let rules = ScanRules::new(spec.xattrs, spec.links).following_links(self.follows_links);
+            let mut scanned = rules.scan(from, None, &|path| excludes.keeps(from, path))?;
             refuse_sealed(self.set.as_str(), from, scanned.manifest())?;
             let narrowed = if self.keeps_modes { Vec::new() } else { narrow_scanned(&mut scanned) };
             if let Some(first) = narrowed.first() {
@@ -233,7 +242,7 @@ impl PublishRequest {
         };
         let temp = TempDir::create()?;
         let tree = temp.0.join("tree");
-        TreeEncryptor::new(key, spec.xattrs, spec.overlays).excluding(excludes).directory(from, &tree, "")?;
+        TreeEncryptor::new(key, spec.xattrs, spec.overlays).excluding(excludes).tree(from, &tree)?;
         Ok((ScanRules::new(spec.xattrs, spec.links).scan(&tree, None, &|_| true)?, Some(temp)))
     }
 

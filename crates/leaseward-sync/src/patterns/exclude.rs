@@ -26,6 +26,8 @@ pub struct Excludes {
     repositories: Vec<&'static str>,
     /// Sockets, pipes and devices at these paths are left out too.
     special: Patterns,
+    /// Whether a link counts as what it leads to.
+    follows_links: bool,
 }
 
 /// Also leaves out the sockets, pipes and devices that match a policy's `ignore`.
@@ -77,20 +79,27 @@ impl Excludes {
         Ok(Self { rules: (!rules.is_empty()).then_some(rules), ..Self::default() })
     }
 
-    /// As [`Excludes::of_source`], with the [`IGNORE_FILE`] of a directory, if it has one.
+    /// As [`Excludes::of_source`], with the [`IGNORE_FILE`] of a directory, if it has one. If it `follows_links`, each
+    /// link counts as what it leads to.
     ///
     /// # Errors
     /// As [`Excludes::new`], and if the file is unreadable or not a regular file.
-    pub fn of_directory(directory: &Path, patterns: &[String]) -> Result<Self> {
+    pub fn of_directory(directory: &Path, patterns: &[String], follows_links: bool) -> Result<Self> {
         let path = directory.join(IGNORE_FILE);
         let text = match path.symlink_metadata() {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => String::new(),
-            Ok(metadata) if !metadata.is_file() => {
+            Ok(metadata) if !(metadata.is_file() || follows_links && path.is_file()) => {
                 return Err(Error::unusable(IGNORE_FILE, "it must be a regular file"));
             }
             _ => read_text(&path).map_err(|error| Error::io("read", &path, error))?,
         };
-        Self::of_source_text(&text, patterns)
+        Ok(Self { follows_links, ..Self::of_source_text(&text, patterns)? })
+    }
+
+    /// Returns whether the source's links are followed.
+    #[must_use]
+    pub fn follows_links(&self) -> bool {
+        self.follows_links
     }
 
     /// Returns whether a path, or a directory above it, is excluded.
@@ -113,7 +122,8 @@ impl Excludes {
     #[must_use]
     pub fn keeps(&self, directory: &Path, path: &str) -> bool {
         let (as_file, as_directory) = (self.matches(path, false), self.matches(path, true));
-        let kind = || directory.join(path).symlink_metadata().ok().map(|metadata| metadata.file_type());
+        let examine: fn(&Path) -> _ = if self.follows_links { Path::metadata } else { Path::symlink_metadata };
+        let kind = || examine(&directory.join(path)).ok().map(|metadata| metadata.file_type());
         let is_directory = as_file != as_directory && kind().is_some_and(|kind| kind.is_dir());
         if is_directory { !as_directory } else { !as_file && !self.skips_special(path, kind) }
     }

@@ -14,6 +14,7 @@ use leaseward_state::config::{Manifest, ManifestNode};
 
 use super::Rejection;
 use crate::format::secret::{Key, MORE_BYTES, is_sealed};
+use crate::fs::following;
 use crate::limits::RENDERED_BYTES_MAX;
 use crate::patterns::Excludes;
 
@@ -81,8 +82,25 @@ impl<'a> TreeEncryptor<'a> {
         Self { excludes, ..self }
     }
 
-    /// Writes a directory with every file encrypted. `prefix` is its path in the set.
-    pub fn directory(&mut self, from: &Path, to: &Path, prefix: &str) -> Result<(), Rejection> {
+    /// Writes a directory with every file encrypted.
+    pub fn tree(&mut self, from: &Path, to: &Path) -> Result<(), Rejection> {
+        if !self.excludes.follows_links() {
+            return self.directory(from, to, "");
+        }
+        std::fs::create_dir(to).map_err(failed(to))?;
+        let entries = following::list(from, &|path| self.excludes.keeps(from, path))?;
+        for entry in entries {
+            let destination = to.join(&entry.path);
+            match entry.real.is_dir() {
+                true => std::fs::create_dir(&destination).map_err(failed(&destination))?,
+                false => self.file(&entry.real, &destination, &entry.path)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// `prefix` is the directory's path in the set.
+    fn directory(&mut self, from: &Path, to: &Path, prefix: &str) -> Result<(), Rejection> {
         std::fs::create_dir(to).map_err(failed(to))?;
 
         for entry in std::fs::read_dir(from).map_err(failed(from))? {
@@ -102,21 +120,27 @@ impl<'a> TreeEncryptor<'a> {
             } else if kind.is_symlink() {
                 symlink(std::fs::read_link(&source).map_err(failed(&source))?, &destination)
                     .map_err(failed(&destination))?;
-            } else if !kind.is_file() {
-                // Reading a pipe would block until a process writes to it.
-                let reason = format!("{path} cannot be in a config set: it is not a regular file, directory or link");
-                return Err(Rejection::new(Code::UnusableEntry, reason));
             } else {
-                let metadata = entry.metadata().map_err(failed(&source))?;
-                self.count(metadata.len())?;
-                let sealed = sealed_once(self.key, &path, std::fs::read(&source).map_err(failed(&source))?)?;
-
-                // The copy is private to its owner, and keeps only the owner's execute bit.
-                write_new(&destination, &sealed, 0o600 | metadata.mode() & 0o100).map_err(failed(&destination))?;
-                if self.xattrs {
-                    crate::copy_xattrs(&source, &destination)?;
-                }
+                self.file(&source, &destination, &path)?;
             }
+        }
+        Ok(())
+    }
+
+    fn file(&mut self, source: &Path, destination: &Path, path: &str) -> Result<(), Rejection> {
+        let metadata = source.symlink_metadata().map_err(failed(source))?;
+        if !metadata.is_file() {
+            // Reading a pipe would block until a process writes to it.
+            let reason = format!("{path} cannot be in a config set: it is not a regular file, directory or link");
+            return Err(Rejection::new(Code::UnusableEntry, reason));
+        }
+        self.count(metadata.len())?;
+        let sealed = sealed_once(self.key, path, std::fs::read(source).map_err(failed(source))?)?;
+
+        // The copy is private to its owner, and keeps only the owner's execute bit.
+        write_new(destination, &sealed, 0o600 | metadata.mode() & 0o100).map_err(failed(destination))?;
+        if self.xattrs {
+            crate::copy_xattrs(source, destination)?;
         }
         Ok(())
     }

@@ -14,18 +14,11 @@ use leaseward_state::Code;
 use leaseward_state::config::exposure::overlay_of;
 use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
 
-use super::Scanned;
+use super::{Scanned, mode_within};
 use crate::EncodedManifest;
 use crate::format::record::Stamp;
 use crate::origin::Origin;
 use crate::publication::Rejection;
-
-/// Returns `mode` without the permissions of the group, or of others, if they cannot enter a directory.
-#[must_use]
-pub fn mode_within(mode: u32, directory_mode: u32) -> u32 {
-    let denied = [(0o010, 0o070), (0o001, 0o007)].into_iter().filter(|(search, _)| directory_mode & search == 0);
-    denied.fold(mode, |mode, (_, class)| mode & !class)
-}
 
 /// Returns what remains of `mode` below the directories of a path. That of an overlay does not count.
 fn mode_below(tree: &Manifest, path: &str, mode: u32) -> u32 {

@@ -18,8 +18,8 @@ use crate::fs::times;
 use crate::install::tree::Drift;
 use crate::limits::WORK_FILE_ABANDONED_AFTER;
 use crate::member::WantedSet;
+use crate::scan::mode_within;
 use crate::scan::modes::private_mode;
-use crate::scan::top::mode_within;
 use crate::work_files::{is_package_manager_busy, is_work_file};
 
 impl SetTask {
