@@ -48,6 +48,23 @@ async fn run(script: &str) {
 }
 
 #[tokio::test]
+async fn policy_names_the_directory_without_a_restart() {
+    run(r#"
+        mkdir -p srv/app; echo old >srv/app/a
+        policy directory=$PWD/srv/app/; fails takeover publish 1; has srv/app/a old
+        leaseward config takeover app srv/app --machine m1 --yes; has srv/app/a 1; test ! -e etc/app
+        fails overlaps leaseward config policy other directory=$PWD/srv
+        echo 2 >srv/app/a; leaseward config publish app --from-member m1; test $(leaseward config get app a) = 2
+
+        policy directory=$PWD/data/sets; soon shows 'own Leaseward data'; test ! -e data/sets
+        policy directory=$PWD/srv/new; soon has srv/new/a 2; soon shows applied
+        # A publisher who creates the set again does not inherit its directory.
+        leaseward config rm app --yes; publish 3; has etc/app/a 3; has srv/new/a 2; has srv/app/a 2
+    "#)
+    .await;
+}
+
+#[tokio::test]
 async fn takeover_shows_differences_asks_and_keeps_a_copy() {
     run(r#"
         mkdir etc/app; echo old >etc/app/a; echo mine >etc/app/local; echo secret >etc/app/key

@@ -183,10 +183,10 @@ pub(crate) struct Machine {
     /// Sockets and termination proofs of servers. Default: `agent/run` in `node.data`.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) run_dir: Option<PathBuf>,
-    /// Parent directory of config sets. Default: `agent/config` in `node.data`.
+    /// Parent directory of config sets whose policy names no `directory`. Default: `agent/config` in `node.data`.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) config_dir: Option<PathBuf>,
-    /// Directories of individual sets: `{ app = "/etc/app" }`.
+    /// Directories of individual sets, whatever their policies say: `{ app = "/etc/app" }`.
     #[serde(deserialize_with = "crate::value::named_paths")]
     pub(crate) targets: BTreeMap<String, PathBuf>,
     /// Give shims real-time priority where permitted.

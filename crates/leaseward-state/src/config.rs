@@ -20,6 +20,7 @@
 pub(crate) mod apply;
 pub(crate) mod command;
 pub mod delta;
+mod directory;
 pub mod exposure;
 pub(crate) mod extension;
 pub mod hook;
@@ -533,6 +534,7 @@ impl SyncState {
     }
 }
 
+pub use directory::check_directory;
 pub use extension::SetExtension;
 pub use inputs::poll::{InputsPoll, InputsView};
 pub use inputs::{InputReads, KeysFault, MachineInput, PlacedInput, TableReads, TemplateInputs};

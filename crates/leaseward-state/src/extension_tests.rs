@@ -119,6 +119,7 @@ fn only_specs_with_added_settings_are_withheld_from_an_old_agent() {
             staged: None,
             attempt: 0,
             labels: Default::default(),
+            directory: None,
             spec: std::sync::Arc::default(),
         };
         view.sets.insert(name.parse().unwrap(), set);

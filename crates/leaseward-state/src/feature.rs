@@ -148,6 +148,9 @@ pub(crate) const SESSION_HOSTS: u32 = 31;
 /// A server's restarts are counted across machines, and failovers outlast the other events.
 pub(crate) const CRASH_LOOPS: u32 = 31;
 
+/// A config policy may name the directory of its set.
+pub(crate) const SET_DIRECTORIES: u32 = 31;
+
 /// A node holds an idle agent's `MachinePoll` for a minute. This depends on the node's level, not on the cluster's.
 pub const IDLE_MACHINE_POLL: u32 = 31;
 

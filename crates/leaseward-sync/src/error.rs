@@ -96,6 +96,18 @@ pub enum Error {
         /// The other set.
         by: String,
     },
+    /// The policy's directory is, contains or lies in one that Leaseward itself uses.
+    #[error(
+        "{} overlaps {}, which holds this machine's own Leaseward data: set another `directory` in the policy",
+        path.display(),
+        reserved.display()
+    )]
+    TargetReserved {
+        /// The policy's directory.
+        path: PathBuf,
+        /// Leaseward's directory.
+        reserved: PathBuf,
+    },
     /// A parent of the target was replaced, mounted over or unmounted. The set's files are still at the old location.
     #[error(
         "{} no longer leads to the set's files because a parent directory was replaced, mounted over or unmounted: \
@@ -241,6 +253,7 @@ impl Error {
             Self::IllegalTree { .. } | Self::Unusable { .. } | Self::NoOwner { .. } => Code::UnusableEntry.as_str(),
             Self::TargetNotOurs { .. }
             | Self::TargetTaken { .. }
+            | Self::TargetReserved { .. }
             | Self::TargetMoved { .. }
             | Self::NotCarried { .. }
             | Self::Unignored { .. }
@@ -283,6 +296,7 @@ impl Error {
             | Self::NotEnoughSpace { .. }
             | Self::TargetNotOurs { .. }
             | Self::TargetTaken { .. }
+            | Self::TargetReserved { .. }
             | Self::TargetMoved { .. }
             | Self::NotCarried { .. }
             | Self::Unignored { .. }

@@ -50,7 +50,9 @@ use self::cache::MemoryBudget;
 use self::inputs::{Inputs, NoInputs};
 use self::servers::{NoServers, Servers};
 use self::task::{ReloadMarker, SetTask, TaskState};
+use crate::error::{Result, at};
 use crate::format::secret::Keys;
+use crate::fs::dir::Dir;
 use crate::fs::location::resolved;
 use crate::install::files::LIVE;
 use crate::install::tree::{SetDirs, is_record};
@@ -64,6 +66,9 @@ pub use self::source::{ArrivalFuture, Blob, BlobFuture, BlobsFuture, DeltaFuture
 
 /// The subdirectory of the state directory that holds each set's state.
 const SETS: &str = "sets";
+
+/// The file in a set's state that holds its directory, while that comes from the policy.
+const DIRECTORY: &str = "directory";
 
 /// The version of a set that this machine should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +96,8 @@ pub struct WantedSet {
     pub labels: Option<BTreeMap<String, String>>,
     /// How long the servers that are reloaded for the live version are watched.
     pub watch: leaseward_state::config::rollout::Watch,
+    /// The directory that the policy names. [`MemberConfig::targets`] overrides it.
+    pub directory: Option<PathBuf>,
 }
 
 /// The desired state of all sets. Sets that are absent are left alone.
@@ -119,12 +126,14 @@ pub struct MemberConfig {
     /// The program that renders templates. With `None` they are rendered in this process, where a template can exhaust
     /// memory or cause an abort.
     pub renderer: Option<Filler>,
-    /// Each set is installed at `<config_dir>/<set>`. The directory is created if it is missing.
+    /// A set without another directory is installed at `<config_dir>/<set>`. The directory is created if it is missing.
     pub config_dir: PathBuf,
     /// The directory for tree records and partly fetched versions.
     pub state_dir: PathBuf,
     /// Sets that are installed elsewhere. No target may be inside another.
     pub targets: BTreeMap<SetName, PathBuf>,
+    /// Directories that the directory of a policy must not overlap, besides `state_dir` and `targets`.
+    pub reserved: Vec<PathBuf>,
     /// Concurrent fetches for one set, 1 to 64. More of them use a slow link better, and take more memory.
     pub parallel_fetches: usize,
     /// Free bytes that applying and fetching leave on the disk.
@@ -142,16 +151,42 @@ impl MemberConfig {
             config_dir: config_dir.into(),
             state_dir: state_dir.into(),
             targets: BTreeMap::new(),
+            reserved: Vec::new(),
             parallel_fetches: FETCHES_PARALLEL,
             reserve_bytes: RESERVE_BYTES,
         }
     }
 
-    /// Returns a set's target and state directories.
+    /// Returns the target and state directories that a set has now. Blocks on the disk.
     #[must_use]
     pub fn dirs(&self, set: &SetName) -> SetDirs {
-        let target = self.targets.get(set).cloned().unwrap_or_else(|| self.config_dir.join(set.as_str()));
-        SetDirs { target, state_dir: self.state_dir.join(SETS).join(set.as_str()) }
+        let recorded = std::fs::read_to_string(self.dirs_under(set, None).state_dir.join(DIRECTORY));
+        self.dirs_under(set, recorded.ok().as_deref().map(Path::new))
+    }
+
+    /// Returns a set's directories under a policy that names `directory`.
+    fn dirs_under(&self, set: &SetName, directory: Option<&Path>) -> SetDirs {
+        let (sets, default) = (self.state_dir.join(SETS), self.config_dir.join(set.as_str()));
+        match (self.targets.get(set), directory) {
+            // The state says which files Leaseward may replace, so it holds for one directory only.
+            (None, Some(directory)) if directory != default => {
+                let digest = crate::digest_of(directory.as_os_str().as_encoded_bytes()).to_string();
+                SetDirs { target: directory.to_owned(), state_dir: sets.join(format!("{set}@{digest:.16}")) }
+            }
+            (target, _) => SetDirs { target: target.cloned().unwrap_or(default), state_dir: sets.join(set.as_str()) },
+        }
+    }
+
+    /// Durably records a set's target, so that [`Self::dirs`] knows it without the cluster. Blocks on the disk.
+    fn record_directory(&self, set: &SetName, target: &Path) -> Result<()> {
+        let own = self.dirs_under(set, None);
+        std::fs::create_dir_all(&own.state_dir).map_err(at("create directory", &own.state_dir))?;
+        let state = Dir::open(&own.state_dir)?;
+        if target == own.target {
+            state.unlink(DIRECTORY)?;
+            return state.sync();
+        }
+        state.write_durably(DIRECTORY, &[target.as_os_str().as_encoded_bytes()])
     }
 
     /// Returns the marker file if the set's directory may contain decrypted secrets, including those of a removed set
@@ -173,15 +208,16 @@ pub fn had_sets(state_dir: &Path) -> bool {
 #[must_use]
 pub fn interrupted_reloads(state_dir: &Path) -> BTreeSet<SetName> {
     let sets = inside(&state_dir.join(SETS)).filter(|set| ReloadMarker::at(set.clone()).was_reload_interrupted());
-    sets.filter_map(|set| SetName::new(set.file_name()?.to_str()?).ok()).collect()
+    sets.filter_map(|set| SetName::new(set.file_name()?.to_str()?.split('@').next()?).ok()).collect()
 }
 
 /// Returns when a version was last made live, according to a set's state directory. `None` if none ever was.
 fn live_at(set_dir: &Path) -> Option<SystemTime> {
     let is_live =
         |file: &Path| file.file_name().and_then(OsStr::to_str).is_some_and(|name| is_record(name) || name == LIVE);
-    let at = |file: PathBuf| file.metadata().and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
-    inside(set_dir).filter(|file| is_live(file)).map(at).max()
+    let modified =
+        |file: PathBuf| file.metadata().and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
+    inside(set_dir).filter(|file| is_live(file)).map(modified).max()
 }
 
 fn inside(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
@@ -250,6 +286,7 @@ async fn run(
     let (forward, wanted_rx) = watch::channel(Wanted::new());
     let (claims, mut started) = (Arc::new(Claims::default()), BTreeSet::new());
     let mut tasks = TaskSet::new();
+    let config = Arc::new(config);
     let (facts, keys) = (Arc::new(config.facts.clone()), Arc::new(config.keys.clone()));
 
     // A job on a rebuilt machine may publish a directory before the cluster has ordered a version for it. A hung file
@@ -278,6 +315,7 @@ async fn run(
             tasks.spawn(
                 SetTask {
                     dirs,
+                    config: Arc::clone(&config),
                     claims: Arc::clone(&claims),
                     wanted: wanted_rx.clone(),
                     source: Arc::clone(&source),

@@ -91,13 +91,23 @@ pub(super) async fn policy(
     }
 
     checks::warn_about_selectors(session, set, &policy).await;
+    if live
+        .as_ref()
+        .is_some_and(|before| before.directory.as_ref().map(Path::new) != policy.directory.as_ref().map(Path::new))
+    {
+        let message = format!(
+            "All members without their own target for {set} now install it in {}. The files in its old directory stay, \
+             and get no more updates.",
+            policy.directory.as_deref().unwrap_or("their default directory")
+        );
+        tell_or_confirm(session, &message)?;
+    }
     if live.is_some_and(|before| skips_rollout(&before, &policy)) {
         let message = format!(
             "This can change the files of {set}. Policy changes have no rollout: all members apply them \
              immediately, without canaries or automatic rollback."
         );
-        // Scripts get no prompt.
-        if stdin().is_terminal() && !session.global.yes { session.confirm(&message)? } else { note!("{message}") }
+        tell_or_confirm(session, &message)?;
     }
     if policy.reload.is_some() {
         Specs::fetch(session).await.warn_about_reload(set, &policy);
@@ -117,6 +127,15 @@ pub(super) async fn policy(
         sent => sent?,
     };
     note!("✓ policy v{} of {set}", version + 1);
+    Ok(())
+}
+
+/// Asks a person to confirm. A script gets only the message.
+fn tell_or_confirm(session: &Session, message: &str) -> Result<(), Diagnostic> {
+    if stdin().is_terminal() && !session.global.yes {
+        return session.confirm(message);
+    }
+    note!("{message}");
     Ok(())
 }
 

@@ -86,7 +86,8 @@ impl Member<'_> {
         use std::os::unix::fs::MetadataExt as _;
         let Self { session, set, machine } = *self;
         let fix = format!(
-            "add {set} = {:?} to machine.targets on {machine}, and restart its agent",
+            "set the policy's `directory` to {0:?}, or add {set} = {0:?} to machine.targets on {machine} and restart \
+             its agent",
             dir.display().to_string()
         );
         let member_dir: MemberDirectory =

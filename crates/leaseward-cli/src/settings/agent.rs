@@ -25,6 +25,7 @@ pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnosti
     let shim = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("leaseward"));
     let mut config = AgentConfig::new(name, settings.agent_dir(), shim);
     config.filler = Some(Filler::this_program());
+    config.reserved_dirs = vec![settings.node.data.clone(), settings.tls_files().dir];
 
     if let Some(dir) = &settings.machine.run_dir {
         config.run_dir.clone_from(dir);

@@ -30,6 +30,8 @@ use crate::machine::reporter::Problems;
 pub(crate) fn locations(config: &AgentConfig) -> MemberConfig {
     let mut member = MemberConfig::new(&config.config_dir, config.data.join("sync"));
     member.targets = config.targets.clone();
+    member.reserved =
+        [&config.data, &config.run_dir, &config.log_dir].into_iter().chain(&config.reserved_dirs).cloned().collect();
     member
 }
 
@@ -88,6 +90,7 @@ pub(crate) fn wanted_sets(view: &MachineView) -> Wanted {
                 spec: Arc::clone(&order.spec),
                 labels: order.labels.clone(),
                 watch: view.watches.get(set).copied().unwrap_or_default(),
+                directory: order.directory.as_ref().map(Into::into),
             },
         )
     });

@@ -1,7 +1,7 @@
 //! Keeps a config set in a local directory, for a program that is not a member.
 //!
-//! Invariant: the cluster cannot make the program run a command. The policy's hooks, owner and drain rule apply to
-//! members only.
+//! Invariant: the cluster cannot make the program run a command. The policy's hooks, directory, owner and drain rule apply
+//! to members only.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -182,6 +182,7 @@ fn wanted(view: &SetView) -> Option<WantedSet> {
         spec: Arc::new(spec),
         labels: None,
         watch: leaseward_state::config::rollout::Watch::Never,
+        directory: None,
     })
 }
 

@@ -165,7 +165,10 @@ mod tests {
         let version = |number| VersionOrder { number, manifest: Digest([0; 32]) };
         let sets = assigned.map(|(live, staged)| {
             let (live, staged) = (live.map(version), staged.map(version));
-            (set.clone(), SetOrder { live, staged, attempt: 0, labels: None, spec: Default::default() })
+            (
+                set.clone(),
+                SetOrder { live, staged, attempt: 0, labels: None, directory: None, spec: Default::default() },
+            )
         });
         let orders = sets.into_iter().collect();
         let needs = Needs { server: "pay", sets: &["app".to_owned()], start_timeout: Some(3 * SETS_WITHIN) };

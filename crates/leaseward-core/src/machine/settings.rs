@@ -26,10 +26,12 @@ pub struct AgentConfig {
     pub run_dir: PathBuf,
     /// Directory for server logs. Default: `log` under `data`.
     pub log_dir: PathBuf,
-    /// Parent directory of the config sets that are not in `targets`. Default: `config` under `data`.
+    /// Parent directory of the config sets that are not in `targets`, and whose policy names no directory. Default: `config` under `data`.
     pub config_dir: PathBuf,
     /// Target directories of individual config sets.
     pub targets: BTreeMap<SetName, PathBuf>,
+    /// Directories that no config policy may name, contain or lie in, besides `data`, `run_dir` and `log_dir`.
+    pub reserved_dirs: Vec<PathBuf>,
     /// Executable of the shim, the process that enforces a server's deadline.
     pub shim_exe: PathBuf,
     /// Leading arguments of `shim_exe`. Default: `shim`.
@@ -83,6 +85,7 @@ impl AgentConfig {
             config_dir: data.join("config"),
             data,
             targets: BTreeMap::new(),
+            reserved_dirs: Vec::new(),
             shim_exe: shim_exe.into(),
             shim_arguments: vec!["shim".into()],
             real_time: true,

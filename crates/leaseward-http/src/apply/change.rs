@@ -131,7 +131,8 @@ impl Change {
         let [was, is] = [&*old.spec, spec].map(|it| (RenderInputs::of(0, it, &BTreeMap::new()), &it.members));
         let has_same_keys = state.set_extension(name).map_or(&[][..], |old| &old.keys) == extension.keys;
         let restarted = spec.reload.as_ref().and_then(|hook| hook.server.clone().filter(|_| hook.restart));
-        (was != is || !has_same_keys).then_some((name, restarted))
+        let has_moved = state.set_directory(name) != extension.directory.as_deref();
+        (was != is || !has_same_keys || has_moved).then_some((name, restarted))
     }
 
     /// Refuses the change if the object is no longer what the client compared.

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::ServerName;
-use leaseward_state::config::SetExtension;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetSpec};
+use leaseward_state::config::{SetExtension, check_directory};
 use leaseward_state::format::Spelling;
 use leaseward_state::server::{Hook, SignalName};
 use leaseward_state::text::HIDDEN;
@@ -27,6 +27,10 @@ const FINGERPRINT: usize = 16;
 pub struct SetPolicy {
     /// The labels that a machine must all have to be a member. Empty: every machine.
     pub members: BTreeMap<String, String>,
+    /// The absolute path at which members install the set, unless their `machine.targets` names it. Default: the set's
+    /// name below `machine.config_dir`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory: Option<String>,
     /// How a version is installed on a member's disk.
     pub layout: LayoutMode,
     /// A hook that validates the complete new version on each member before it goes live. If it fails, the previous
@@ -263,6 +267,7 @@ impl From<&SetSpec> for SetPolicy {
             links: (spec.links == Links::Any).then_some(LinksMode::Any),
             overlays: spec.overlays,
             templates: spec.templates,
+            directory: None,
             keys: Vec::new(),
             settle: None,
             key: spec.key.clone(),
@@ -332,7 +337,14 @@ impl SetPolicy {
         let mut extension = SetExtension::default();
         extension.keys.clone_from(&self.keys);
         extension.settle_ms = self.settle.map_or(0, Duration::millis);
+        extension.directory = self.plain_directory().map(str::to_owned);
         (self.into(), extension)
+    }
+
+    /// Returns `directory` without the final slash that a shell's completion adds.
+    fn plain_directory(&self) -> Option<&str> {
+        let directory = self.directory.as_deref()?;
+        Some(directory.strip_suffix('/').filter(|plain| !plain.is_empty()).unwrap_or(directory))
     }
 
     /// Like [`Self::to_stored`], with the checks that a new policy must pass. The `current` patterns stay valid.
@@ -369,7 +381,8 @@ impl SetPolicy {
     /// Returns the written form of a stored spec and its extension.
     pub(crate) fn from_stored(spec: &SetSpec, extension: Option<&SetExtension>) -> Self {
         let settle = extension.map(|extension| extension.settle_ms).filter(|ms| *ms > 0).map(Duration::from_millis);
-        Self { keys: extension.map(|extension| extension.keys.clone()).unwrap_or_default(), settle, ..spec.into() }
+        let keys = extension.map(|extension| extension.keys.clone()).unwrap_or_default();
+        Self { keys, settle, directory: extension.and_then(|extension| extension.directory.clone()), ..spec.into() }
     }
 
     /// Returns where the set's symbolic links may lead.
@@ -390,6 +403,7 @@ impl SetPolicy {
         let validate =
             |name, hook: &Option<SetHookFile>| hook.iter().try_for_each(|it| Hook::from(it).validate_for_set(name));
         validate("check", &self.check).and_then(|()| validate("reload", &self.reload)).map_err(invalid)?;
+        self.plain_directory().into_iter().try_for_each(check_directory).map_err(invalid)?;
         SetSpec::from(self).check_storable().map_err(invalid)
     }
 
@@ -400,6 +414,7 @@ impl SetPolicy {
     pub fn to_toml(&self) -> Result<String, Box<Problem>> {
         let text = toml::to_string_pretty(self).map_err(|error| invalid(error.to_string()))?;
         let examples = [
+            (self.directory.is_none(), r#"directory = "/etc/app""#),
             (self.check.is_none(), r#"check = { command = ["nginx", "-t"], timeout = "30s" }"#),
             (self.reload.is_none(), r#"reload = { server = "web", command = ["nginx", "-s", "reload"] }"#),
             (self.key.is_none(), r#"key = "FINGERPRINT""#),
@@ -434,6 +449,20 @@ mod tests {
         assert!(all.check.is_some() && all.reload.is_some(), "{shown}");
         assert!(all.key.is_some() && all.owner.is_some() && all.quota.is_some(), "{shown}");
         assert!(!all.to_toml().unwrap().contains('#'));
+    }
+
+    #[test]
+    fn directory_is_a_plain_absolute_path() {
+        let stored = |path: &str| SetPolicy::from_toml(&format!("directory = {path:?}")).map(|it| it.to_stored().1);
+        for path in ["/etc/my app", "/etc/my app/"] {
+            assert_eq!(stored(path).unwrap().directory.as_deref(), Some("/etc/my app"));
+        }
+        for path in
+            ["", "app", "~/app", "/", "//", "/etc/../root", "/etc/.", "/etc//app", "/etc/app ", "/a\nb", "/proc/1"]
+        {
+            let detail = stored(path).unwrap_err().detail;
+            assert!(detail.starts_with("line 1: `directory` must"), "{path:?}: {detail}");
+        }
     }
 
     #[test]

@@ -83,6 +83,7 @@ pub(crate) fn rpc_responses() -> Vec<RpcResponse> {
                 attempt: 1,
                 spec: Arc::default(),
                 labels: None,
+                directory: None,
             },
         )]),
         ..MachineView::default()

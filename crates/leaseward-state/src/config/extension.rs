@@ -2,7 +2,7 @@
 
 use super::spec::SetSpec;
 use crate::doc::document;
-use crate::feature::{PROBLEMS, TEMPLATE_INPUTS};
+use crate::feature::{PROBLEMS, SET_DIRECTORIES, TEMPLATE_INPUTS};
 use crate::limits::keys::TEMPLATE_PREFIXES_MAX;
 use crate::limits::{NAME_BYTES_MAX, SETTLE_MS_MAX};
 use crate::refusal::Refusal;
@@ -14,6 +14,8 @@ document! {
         pub keys: Vec<String> = since TEMPLATE_INPUTS,
         /// How long the inputs of templates must stay the same before a member renders them, in milliseconds.
         pub settle_ms: u64 = since PROBLEMS,
+        /// Where members install the set, unless their settings name a target for it.
+        pub directory: Option<String> = since SET_DIRECTORIES,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }

@@ -1,4 +1,4 @@
-//! Where each machine keeps its config sets. Only the machine's own settings say that, so its agent reports it.
+//! Where each machine's own settings put its config sets. Its agent reports that.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! The config policy: how members install and maintain a set.
 //!
 //! Invariant: the default policy requires nothing, so publishing a first version is enough to reach every member. A
-//! set's location on a machine, and its decryption keys, are in that machine's settings.
+//! set's decryption keys are in each machine's settings.
 
 use std::collections::BTreeMap;
 

@@ -65,7 +65,7 @@ impl<T: Orders> Extended<T> {
             OrderedSpec::Timer(name, _) => {
                 state.timer_extension(name).and_then(TimerExtension::for_agent).map(Extension::Timer)
             }
-            OrderedSpec::Set(name, _) => state.set_extension(name).cloned().map(Extension::Set),
+            OrderedSpec::Set(name, ..) => state.set_extension(name).cloned().map(Extension::Set),
         };
         let per_spec = orders.specs().into_iter().map(find).enumerate();
         let extensions = per_spec.filter_map(|(index, added)| Some((index, Doc::new(&added?)))).collect();
@@ -100,6 +100,9 @@ impl<T: Orders> Extended<T> {
             match (spec, added.get().ok().filter(|_| added.level() <= level)) {
                 (OrderedSpec::Server(_, spec), Some(Extension::Server(extension))) => {
                     *spec = spec.with_extension(extension.clone());
+                }
+                (OrderedSpec::Set(_, _, directory), Some(Extension::Set(extension))) => {
+                    directory.clone_from(&extension.directory);
                 }
                 (spec @ OrderedSpec::Server(..), _) | (spec, None) => spec.withhold(),
                 // The other specs have no room for their extensions.

@@ -31,11 +31,11 @@ fn lift(Sent { live, staged, attempt, mut spec }: Sent) -> SetOrder {
         labels.remove(LABELS);
         labels
     });
-    SetOrder { live, staged, attempt, spec, labels }
+    SetOrder { live, staged, attempt, spec, labels, directory: None }
 }
 
 fn lower(order: &SetOrder) -> Sent {
-    let SetOrder { live, staged, attempt, mut spec, labels } = order.clone();
+    let SetOrder { live, staged, attempt, mut spec, labels, directory: _ } = order.clone();
     if let Some(mut labels) = labels {
         labels.insert(LABELS.to_owned(), String::new());
         Arc::make_mut(&mut spec).members = labels;
@@ -73,7 +73,7 @@ mod tests {
 
         #[test]
         fn selector_never_reads_as_labels(members in look_alike()) {
-            let order = SetOrder { live: None, staged: None, attempt: 1, spec: sent(members).spec, labels: None };
+            let order = SetOrder { live: None, staged: None, attempt: 1, spec: sent(members).spec, labels: None, directory: None };
             prop_assert_eq!(lift(lower(&order)).labels, None);
         }
     }

@@ -22,8 +22,8 @@ pub enum OrderedSpec<'a> {
     Service(&'a ServiceName, &'a mut Arc<ServiceSpec>),
     /// Of a timer.
     Timer(&'a TimerName, &'a mut Arc<TimerSpec>),
-    /// Of a config set.
-    Set(&'a SetName, &'a mut Arc<SetSpec>),
+    /// Of a config set, with its directory.
+    Set(&'a SetName, &'a mut Arc<SetSpec>, &'a mut Option<String>),
 }
 
 impl OrderedSpec<'_> {
@@ -38,7 +38,7 @@ impl OrderedSpec<'_> {
             }
             Self::Service(_, spec) => Arc::make_mut(spec).activate = command,
             Self::Timer(_, spec) => Arc::make_mut(spec).command = command,
-            Self::Set(_, spec) => Arc::make_mut(spec).check = Some(Hook::new(command, 1_000)),
+            Self::Set(_, spec, _) => Arc::make_mut(spec).check = Some(Hook::new(command, 1_000)),
         }
     }
 
@@ -47,7 +47,16 @@ impl OrderedSpec<'_> {
             Self::Server(_, spec) => spec.command == [PROGRAM],
             Self::Service(_, spec) => spec.activate == [PROGRAM],
             Self::Timer(_, spec) => spec.command == [PROGRAM],
-            Self::Set(_, spec) => spec.check.as_ref().is_some_and(|hook| hook.command == [PROGRAM]),
+            Self::Set(_, spec, _) => spec.is_withheld(),
         }
+    }
+}
+
+impl SetSpec {
+    /// Returns whether the policy has settings that did not reach this agent.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_withheld(&self) -> bool {
+        self.check.as_ref().is_some_and(|hook| hook.command == [PROGRAM])
     }
 }

@@ -52,6 +52,8 @@ pub struct SetOrder {
     pub spec: Arc<SetSpec>,
     /// The machine's effective labels, if files are rendered from them and an operator has overridden some.
     pub labels: Option<BTreeMap<String, String>>,
+    /// The directory that the policy names. It is sent in the set's extension.
+    pub directory: Option<String>,
 }
 
 /// A reference to a config version.
@@ -106,6 +108,7 @@ impl Respond for MachinePoll {
             attempt: wanted.attempt,
             spec: state.spec_for_member(machine, wanted.spec),
             labels: state.labels_for_member(machine, wanted.spec),
+            directory: None,
         };
         let sets = state.wanted_sets(machine).map(|(name, wanted)| (name.clone(), order(wanted))).collect();
         let (orders, addresses) = (state.orders(machine), state.address_orders(machine));
@@ -125,7 +128,11 @@ impl Orders for MachineView {
             Action::Run { spec, .. } | Action::Prepare { spec } => Some(OrderedSpec::Server(&order.server, spec)),
             Action::Stop { .. } | Action::Kill => None,
         });
-        servers.chain(self.sets.iter_mut().map(|(name, order)| OrderedSpec::Set(name, &mut order.spec))).collect()
+        servers
+            .chain(
+                self.sets.iter_mut().map(|(name, order)| OrderedSpec::Set(name, &mut order.spec, &mut order.directory)),
+            )
+            .collect()
     }
 
     fn addresses(&mut self) -> Option<&mut AddressOrders> {

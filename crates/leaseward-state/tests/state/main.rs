@@ -21,6 +21,7 @@ mod restore_wait;
 mod safe_defaults;
 mod scripts;
 mod set_defaults;
+mod set_directories;
 mod shares;
 mod stored_replies;
 mod template_inputs;

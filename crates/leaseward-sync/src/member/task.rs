@@ -15,6 +15,7 @@ mod obstacles;
 mod opening;
 mod rejection;
 mod reload_marker;
+mod relocation;
 mod reporting;
 mod rerender;
 mod staging;
@@ -46,7 +47,9 @@ use super::open_set::OpenSet;
 use super::prepare::PreparedVersion;
 use super::servers::Servers;
 use super::trial::Trial;
-use super::{Claims, DrainSlot, Gate, Report, Source, Wanted, WantedSet, WantedVersion, live_at, secrets};
+use super::{
+    Claims, DrainSlot, Gate, MemberConfig, Report, Source, Wanted, WantedSet, WantedVersion, live_at, secrets,
+};
 use crate::error::{Error, Result};
 use crate::format::secret::Keys;
 use crate::fs::owner::Owners;
@@ -65,7 +68,9 @@ use unignored::IgnoreRecord;
 
 pub(crate) struct SetTask {
     pub(crate) set: SetName,
+    /// Where the set is now. Its policy can change that.
     pub(crate) dirs: SetDirs,
+    pub(crate) config: Arc<MemberConfig>,
     pub(crate) claims: Arc<Claims>,
     pub(crate) wanted: watch::Receiver<Wanted>,
     pub(crate) source: Arc<dyn Source>,
@@ -176,6 +181,27 @@ pub(crate) struct TaskState {
     drain_slot: Option<Arc<dyn DrainSlot>>,
     /// When the drain began, and the version that it is currently for.
     drain_started: Option<(Instant, WantedVersion)>,
+}
+
+impl TaskState {
+    /// Returns what outlasts the open directory. The live version stays live, even if the set cannot be reopened. A
+    /// machine that is out of service keeps its drain slot, or another could leave too.
+    fn reopened(self) -> Self {
+        let Self {
+            last, live, attempt, is_request_pending, is_drained, drain_slot, had_version, served_before, ..
+        } = self;
+        Self {
+            last,
+            live,
+            attempt,
+            is_request_pending,
+            is_drained,
+            drain_slot,
+            had_version,
+            served_before,
+            ..Self::default()
+        }
+    }
 }
 
 enum Outcome {
@@ -354,6 +380,11 @@ impl SetTask {
 
     /// Closes the set and releases its directory, which another set may then claim.
     async fn close(&mut self) {
+        self.close_directory().await;
+        self.claims.release(&self.set);
+    }
+
+    async fn close_directory(&mut self) {
         self.spill().await;
         let held = (self.state.opened.take(), self.state.watch.take());
         // Closing a watch is slow, so do it on a blocking thread.
@@ -362,7 +393,6 @@ impl SetTask {
             Ok(())
         };
         blocking(dropped).await.ok();
-        self.claims.release(&self.set);
     }
 
     /// Waits until the wanted state or the inputs change, or a retry or a scan is due.
@@ -431,6 +461,7 @@ impl SetTask {
 
     /// Makes one pass toward `want`: opens the set, makes `want.live` live, handles drift and stages `want.staged`.
     async fn attempt(&mut self, want: &WantedSet) -> Result<Outcome, AttemptError> {
+        self.relocate(want).await?;
         self.claim().await?;
 
         if want.live.is_none() && want.staged.is_none() {

@@ -243,6 +243,7 @@ impl Fixture {
 
     pub(crate) fn want(&self, name: &str, version: WantedVersion) {
         self.wanted.send_modify(|wanted| {
+            let directory = wanted.get(&set(name)).and_then(|wanted| wanted.directory.clone());
             let spec = wanted.get(&set(name)).map_or_else(Arc::default, |wanted| Arc::clone(&wanted.spec));
             wanted.insert(
                 set(name),
@@ -253,6 +254,7 @@ impl Fixture {
                     restores: 0,
                     labels: None,
                     watch: leaseward_state::config::rollout::Watch::Briefly,
+                    directory,
                     spec,
                 },
             );
@@ -319,6 +321,7 @@ impl Fixture {
                 restores: 0,
                 labels: None,
                 watch: leaseward_state::config::rollout::Watch::Briefly,
+                directory: None,
                 spec: Arc::default(),
             };
             let wanted = wanted.entry(set(name)).or_insert_with(none);

@@ -35,6 +35,66 @@ async fn until_move_reported(fixture: &mut Fixture) {
         .await;
 }
 
+/// Makes a path in the fixture the directory of the policy of `app`.
+fn name_directory(fixture: &Fixture, path: &str) {
+    fixture.order("app", |wanted| wanted.directory = Some(fixture.temp.path().join(path)));
+}
+
+async fn until_rejected(fixture: &mut Fixture, cause: &str) -> u64 {
+    let has_cause =
+        |state: &SyncState| matches!(state, SyncState::Rejected { why, .. } if why.to_string().contains(cause));
+    fixture.until(|report| has_cause(&report.state)).await.applied
+}
+
+#[tokio::test]
+async fn set_follows_the_directory_of_its_policy_and_loses_no_file() {
+    for layout in [Layout::Tree, Layout::Files] {
+        let mut fixture = repairing(layout).await;
+        sh(&fixture, "mkdir foreign; echo mine >foreign/a");
+        name_directory(&fixture, "foreign");
+        assert_eq!(until_rejected(&mut fixture, "takeover").await, 0);
+
+        name_directory(&fixture, "etc/app");
+        fixture.want("app", fixture.voter.publish(2, &[("a", "2")]));
+        fixture.applied("app", 2).await;
+        fixture.stop().await;
+        assert_eq!(fixture.config().dirs(&set("app")).target, fixture.temp.path().join("etc/app"));
+
+        // The old directory is still known as the member's own, although it is outdated.
+        fixture.order("app", |wanted| wanted.directory = None);
+        fixture.want("app", fixture.voter.publish(3, &[("a", "3")]));
+        fixture.start();
+        fixture.applied("app", 3).await;
+        assert_eq!(["../foreign/a", "../etc/app/a", "app/a"].map(|path| fixture.read(path)), ["mine\n", "2", "3"]);
+        fixture.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn machines_settings_and_data_win_over_the_directory_of_a_policy() {
+    let mut fixture = repairing(Layout::Files).await;
+    fixture.stop().await;
+    let mut config = fixture.config();
+    config.reserved.push(fixture.temp.path().join("var/data"));
+    config.targets.insert(set("other"), fixture.temp.path().join("other"));
+    fixture.start_with(config.clone());
+    fixture.applied("app", 1).await;
+    sh(&fixture, "mkdir -p var/data; ln -s var/data link");
+    for path in ["state/sets", "var", "link", "other/below"] {
+        name_directory(&fixture, path);
+        assert_eq!(until_rejected(&mut fixture, &format!("/{path} overlaps")).await, 1, "it stays where it is");
+    }
+
+    fixture.stop().await;
+    config.targets.insert(set("app"), fixture.path("app"));
+    name_directory(&fixture, "etc/app");
+    fixture.want("app", fixture.voter.publish(2, &[("a", "2")]));
+    fixture.start_with(config);
+    fixture.applied("app", 2).await;
+    assert_eq!(fixture.read("app/a"), "2");
+    sh(&fixture, "test ! -e etc; test ! -e other; rmdir var/data");
+}
+
 #[tokio::test]
 async fn removed_set_directory_is_recreated() {
     for (layout, removed) in [(Layout::Tree, "config"), (Layout::Files, "config/app")] {

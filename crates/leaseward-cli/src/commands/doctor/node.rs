@@ -82,9 +82,15 @@ pub(super) fn targets(settings: &Settings, is_known: impl Fn(&str) -> bool) -> V
 }
 
 /// Returns where this machine installs a config set.
-pub(super) fn target_dir(settings: &Settings, set: &str) -> PathBuf {
+pub(super) fn target_dir(settings: &Settings, set: &str, policy_directory: Option<&str>) -> PathBuf {
     let parent = settings.machine.config_dir.clone().unwrap_or_else(|| settings.node.data.join("agent/config"));
-    settings.machine.targets.get(set).cloned().unwrap_or_else(|| parent.join(set))
+    settings
+        .machine
+        .targets
+        .get(set)
+        .cloned()
+        .or(policy_directory.map(PathBuf::from))
+        .unwrap_or_else(|| parent.join(set))
 }
 
 /// Returns the fence level that an agent with these settings and this process's privileges would report.

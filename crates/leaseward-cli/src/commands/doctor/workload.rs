@@ -195,7 +195,7 @@ impl Workload {
 
         for (name, (policy, source)) in self.sets {
             if source == Source::File || matches(&policy.members) {
-                let target = settings.map(|settings| node::target_dir(settings, &name));
+                let target = settings.map(|settings| node::target_dir(settings, &name, policy.directory.as_deref()));
                 let checked = run_with_timeout(limit, move || check_set(&policy, target)).await;
                 findings.extend(checked.into_iter().map(|finding| finding.about(format!("config/{name}"))));
             }

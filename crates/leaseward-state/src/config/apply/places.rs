@@ -38,9 +38,13 @@ impl State {
     /// a description for the operator.
     ///
     /// Such a member has no target while another has one, or keeps the set among the agent's data while another has
-    /// chosen a parent. A member whose directory has the same path as one of theirs is not misplaced.
+    /// chosen a parent. A member whose directory has the same path as one of theirs is not misplaced, and neither is any
+    /// member of a set whose policy names its directory.
     #[must_use]
     pub fn misplaced_members<'a>(&'a self, name: &'a SetName, set: &'a ConfigSet) -> BTreeMap<&'a MachineName, String> {
+        if self.set_directory(name).is_some() {
+            return BTreeMap::new();
+        }
         let reported = |(machine, _)| Some((machine, &**self.config.places.get(machine)?));
         let members: Vec<(&MachineName, &SetPlaces)> = self.members_of(name, set).filter_map(reported).collect();
 

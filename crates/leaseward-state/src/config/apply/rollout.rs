@@ -59,6 +59,9 @@ pub(crate) fn put_set(
     }
     let (extension, _) = resolve_extension("config", name.as_str(), state.set_extension(name), extension)?;
     extension.check(spec)?;
+    if let Some(directory) = &extension.directory {
+        state.check_set_directory(name, spec, directory)?;
+    }
 
     state.config.extensions.set(name, extension);
     set.spec = Arc::new(spec.clone());

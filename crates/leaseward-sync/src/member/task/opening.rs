@@ -5,11 +5,12 @@
 //! - Such a tree is abandoned only on an operator's request, because a mount that hides it may be temporary.
 //! - A hung file system blocks no async worker thread.
 
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use leaseward_state::config::Digest;
 
-use super::{OpenSet, ReloadMarker, SetTask, TaskState};
+use super::{OpenSet, ReloadMarker, SetTask};
 use crate::error::{Error, Result};
 use crate::fs::location::{TargetLocation, resolved};
 use crate::fs::owner::Owners;
@@ -26,9 +27,14 @@ impl SetTask {
         if self.state.opened.is_some() {
             return Ok(());
         }
-        let Err(by) = self.claims.claim(&self.set, resolved(self.dirs.target.clone()).await) else { return Ok(()) };
+        self.claim_directory(&self.dirs.target).await
+    }
+
+    /// Claims a directory instead of the one that the set has claimed so far, which it keeps after an error.
+    pub(super) async fn claim_directory(&self, target: &Path) -> Result<(), AttemptError> {
+        let Err(by) = self.claims.claim(&self.set, resolved(target.to_owned()).await) else { return Ok(()) };
         let is_being_released = !self.wanted.borrow().contains_key(&by);
-        let taken = Error::TargetTaken { path: self.dirs.target.clone(), by: by.to_string() };
+        let taken = Error::TargetTaken { path: target.to_owned(), by: by.to_string() };
         // A set that was just deleted is about to release the directory, so retry without rejecting the version.
         Err(match is_being_released {
             true => AttemptError::Source { why: taken.to_string(), is_answered: false },
@@ -67,30 +73,7 @@ impl SetTask {
             }
 
             // The layout changed, or the path resolves elsewhere. Dropping the old state releases the set's lock.
-            let TaskState {
-                last,
-                live,
-                attempt,
-                is_request_pending,
-                is_drained,
-                drain_slot,
-                had_version,
-                served_before,
-                ..
-            } = std::mem::take(&mut self.state);
-            // The live version stays live, even if the set cannot be reopened. A machine that is out of service
-            // keeps its drain slot, or another could leave too.
-            self.state = TaskState {
-                last,
-                live,
-                attempt,
-                is_request_pending,
-                is_drained,
-                drain_slot,
-                had_version,
-                served_before,
-                ..TaskState::default()
-            };
+            self.state = std::mem::take(&mut self.state).reopened();
             self.claim().await?;
         }
 
