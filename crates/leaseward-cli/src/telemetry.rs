@@ -94,7 +94,7 @@ static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 pub(crate) fn set_level(level: &str) {
     match EnvFilter::try_new(directives(level)) {
         Ok(filter) => drop(FILTER.get().map(|known| known.reload(filter))),
-        Err(error) => tracing::error!(level, %error, "invalid log.level; keeping the current level"),
+        Err(error) => tracing::error!(log_level = level, %error, "invalid log.level; keeping the current level"),
     }
 }
 

@@ -250,7 +250,7 @@ async fn reload(mut current: Settings, file: PathBuf) {
             telemetry::set_level(&new.log.level);
             current.log.level.clone_from(&new.log.level);
         }
-        info!(level = new.log.level, "settings reloaded");
+        info!(log_level = new.log.level, "settings reloaded");
         let mut changed = current.differing_sections(&new);
         if new.leasing == current.leasing && new.leasing.url().ok() != url {
             changed.push("leasing");

@@ -182,7 +182,7 @@ impl Members {
         let Some(node) = self.view.membership().nodes.remove(&leader) else { return };
         let request = RpcRequest::Members(MemberChange::FinishUpgrade);
         if let Ok(RpcResponse::Done) = self.node.call(leader, &node.peer_address, &request, EXCHANGE_TIMEOUT).await {
-            info!(level = PREVIOUS_LEVEL, "the leader has finished the upgrade to the previous release");
+            info!(feature_level = PREVIOUS_LEVEL, "the leader has finished the upgrade to the previous release");
         }
     }
 }

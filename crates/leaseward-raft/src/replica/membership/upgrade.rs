@@ -108,7 +108,7 @@ impl Members {
             .map(|done| done.reply)
         {
             Ok(Reply::Done) => {
-                info!(level = highest, "upgrade finished: every node supports this feature level");
+                info!(feature_level = highest, "upgrade finished: every node supports this feature level");
                 RpcResponse::Done
             }
             Ok(Reply::Refused(reason)) => RpcResponse::Failed { code: reason.code().into(), why: reason.to_string() },
