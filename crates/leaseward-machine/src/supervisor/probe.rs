@@ -220,6 +220,10 @@ async fn within<E: Into<Failure>>(limit: Duration, check: impl Future<Output = R
     tokio::time::timeout(limit, check).await.map_err(timed_out)?.map_err(Into::into)
 }
 
+/// How much of a response's body is read and discarded, and for how long. It may be an endless stream.
+const BODY_BYTES_MAX: u64 = 4 << 20;
+const BODY_READ_WITHIN: Duration = Duration::from_secs(10);
+
 async fn get(url: &str) -> Result<(), String> {
     let HttpTarget { host, address, path } = HttpTarget::parse(url)?;
     let mut stream = TcpStream::connect(address).await.map_err(|e| format!("connect: {e}"))?;
@@ -232,6 +236,12 @@ async fn get(url: &str) -> Result<(), String> {
             break;
         }
     }
+
+    // Closing now would reset the connection, which servers log as an error. A slow body must not delay the result.
+    drop(leaseward_os::spawn(async move {
+        let (mut body, mut sink) = (stream.take(BODY_BYTES_MAX), tokio::io::sink());
+        tokio::time::timeout(BODY_READ_WITHIN, tokio::io::copy(&mut body, &mut sink)).await.ok();
+    }));
 
     let line = String::from_utf8_lossy(response.split(|byte| *byte == b'\n').next().unwrap_or_default());
     match status(&line) {
@@ -285,6 +295,23 @@ async fn run_on_host(command: &[String], host: &Arc<HostContext>, pid: u32) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn http_check_passes_before_the_body_and_lets_the_server_send_it() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        let answer = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n").await.unwrap();
+            stream
+        };
+        let (checked, mut stream) = tokio::join!(get(&url), answer);
+        assert_eq!(checked, Ok(()));
+        // A closed socket would answer the first write with a reset, which fails the next.
+        for _ in 0..10 {
+            stream.write_all(b"body").await.unwrap();
+        }
+    }
 
     #[test]
     fn status_lines_are_parsed() {
