@@ -466,6 +466,22 @@ mod tests {
     }
 
     #[test]
+    fn syntax_error_names_a_character_that_looks_like_another() {
+        for (line, named) in [
+            ("owner =\u{a0}\"web\"", "no-break space (U+00A0)"),
+            ("owner\u{a0}= \"web\"", "no-break space (U+00A0)"),
+            ("owner = \u{201c}web\u{201d}", "curly quote (U+201C)"),
+            ("owner = \"web\u{201d}", "curly quote (U+201D)"),
+            ("ignore = [\"it\u{2019}s\",\u{200b} \"b\"]", "invisible character (U+200B)"),
+            ("owner = \"it\u{2019}s\" x # \u{a0}", ""),
+        ] {
+            let detail = SetPolicy::from_toml(&format!("xattrs = true\n{line}\n")).unwrap_err().detail;
+            assert!(detail.starts_with("line 2: ") && detail.contains(named), "{line}: {detail}");
+            assert_eq!(detail.contains("U+"), !named.is_empty(), "{line}: {detail}");
+        }
+    }
+
+    #[test]
     fn policy_in_the_manual_is_valid() {
         let manual = include_str!("../../../../docs/how-to/config.md");
         let (_, rest) = manual.split_once("```toml\n").unwrap();

@@ -6,6 +6,7 @@ pub(crate) mod recover;
 
 use std::ops::Range;
 
+use leaseward_state::text::look_alike;
 use leaseward_state::{Code, value};
 use serde::de::DeserializeOwned;
 use toml::de::{DeTable, DeValue};
@@ -153,7 +154,13 @@ fn describe(text: &str, error: &toml::de::Error, code: Code) -> (Option<usize>, 
     let Some(span) = span_of(error) else { return (None, problem) };
     // The parser would collect every further error.
     let near = &text[..text.floor_char_boundary(span.start + CONTEXT_BYTES)];
-    let (all, line) = (keys(near), line_at(text, span.start));
+    let (table, syntax_errors) = DeTable::parse_recoverable(near);
+    let (all, line) = (keys_of(table.into_inner()), line_at(text, span.start));
+    if syntax_errors.iter().any(|syntax| syntax.span().is_some_and(|at| at.start == span.start))
+        && let Some(cause) = look_alike(near, span.start)
+    {
+        return (Some(line), Box::new(problem::of(code, cause)));
+    }
     let start = text.split_inclusive('\n').take(line - 1).map(str::len).sum();
     let key =
         key_at(&all, span.start).or_else(|| all.iter().find(|key| (start..=span.start).contains(&key.name.start)));

@@ -27,6 +27,9 @@ pub(crate) fn resolve(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Va
     };
     let table = text.parse::<toml::Table>().map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+        if let Some(cause) = leaseward_state::text::look_alike(&text, before.len()) {
+            return format!("line {}: invalid TOML; {cause}", before.split('\n').count());
+        }
         let is_section = before.rsplit('\n').next().is_some_and(|line| line.trim_start().starts_with('['));
         let example = if is_section { r#"["@zone=east"]"# } else { r#"name = "text""# };
         format!("line {}: invalid TOML{}; write it like {example}", before.split('\n').count(), quote(error.message()))
