@@ -22,8 +22,10 @@ use crate::output::printer::{self, Output, column, field, line, note};
 use crate::server::specs::Specs;
 use crate::session::{Session, current_user};
 
+const LIST_KEYS: &str = "leaseward config policy SET      list the keys";
+
 fn refused(message: impl Into<String>) -> Diagnostic {
-    Diagnostic::new(Code::BadValue, message).hint("leaseward config policy SET      list the keys")
+    Diagnostic::new(Code::BadValue, message).hint(LIST_KEYS)
 }
 
 fn diagnostic(problem: Box<Problem>) -> Diagnostic {
@@ -56,31 +58,14 @@ pub(super) async fn policy(
     let current: Option<ConfigSet> = not_found_as_none(session.api.get(Route::set(set)?).await)?;
     let version = current.as_ref().map_or(0, |set| set.policy_version);
     let live = current.as_ref().filter(|set| set.version > 0).map(|set| set.policy.clone());
-    let text = match &file {
-        Some(file) => crate::spec_file::text(file)
-            .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}: {error}", crate::spec_file::origin(file))))?,
-        None => {
-            let policy = current.map(|set| set.policy).unwrap_or_default();
-            let text = policy.to_toml().map_err(diagnostic)?;
-            let mut table: toml::Table = text.parse().map_err(|error: toml::de::Error| refused(error.to_string()))?;
-            for pair in values {
-                assign(&mut table, pair)?;
-            }
-            toml::to_string(&table).map_err(|error| refused(error.to_string()))?
-        }
+    let (policy, table) = match &file {
+        Some(file) => read_policy(file)?,
+        None => with_values(&current.map(|set| set.policy).unwrap_or_default(), values)?,
     };
-
-    if text.parse::<toml::Table>().is_ok_and(|table| table.contains_key("vars")) {
-        let message = "`vars` is not a policy key: variables are versioned with the set, in its file @vars.toml";
-        return Err(
-            Diagnostic::new(Code::UnknownKey, message).hint("write lines such as `port = 8080` there, and publish")
-        );
-    }
-    let policy = SetPolicy::from_toml(&text).map_err(diagnostic)?;
 
     let added = live.as_ref().and_then(|before| SetSpec::from(before).members_added_by(&SetSpec::from(&policy)));
     if let Some(file) = file
-        && text.parse::<toml::Table>().is_ok_and(|table| table.is_empty())
+        && table.is_empty()
     {
         session.confirm(&format!(
             "{} is empty: this resets the policy of {set}, so every machine gets the set, without hooks or `ignore`.",
@@ -128,6 +113,37 @@ pub(super) async fn policy(
     };
     note!("✓ policy v{} of {set}", version + 1);
     Ok(())
+}
+
+/// Reads a policy file. Also returns the keys that it states.
+fn read_policy(file: &Path) -> Result<(SetPolicy, toml::Table), Diagnostic> {
+    let origin = crate::spec_file::origin(file);
+    let text = crate::spec_file::text(file)
+        .map_err(|error| Diagnostic::new(Code::BadValue, format!("{origin}: {error}")))?;
+    let table = text.parse().unwrap_or_default();
+    refuse_vars(&table)?;
+    let invalid = |problem: Box<Problem>| Diagnostic::new(&problem.code, format!("{origin}: {}", problem.detail));
+    Ok((SetPolicy::from_toml(&text).map_err(|problem| invalid(problem).hint(LIST_KEYS))?, table))
+}
+
+/// Applies the `KEY=VALUE` arguments to a policy. Also returns the result's keys.
+fn with_values(policy: &SetPolicy, values: &[String]) -> Result<(SetPolicy, toml::Table), Diagnostic> {
+    let text = policy.to_toml().map_err(diagnostic)?;
+    let mut table: toml::Table = text.parse().map_err(|error: toml::de::Error| refused(error.to_string()))?;
+    for pair in values {
+        assign(&mut table, pair)?;
+    }
+    refuse_vars(&table)?;
+    let invalid = |problem: Box<Problem>| Diagnostic::new(&problem.code, problem.detail).hint(LIST_KEYS);
+    Ok((SetPolicy::from_table(&table).map_err(invalid)?, table))
+}
+
+fn refuse_vars(table: &toml::Table) -> Result<(), Diagnostic> {
+    if !table.contains_key("vars") {
+        return Ok(());
+    }
+    let message = "`vars` is not a policy key: variables are versioned with the set, in its file @vars.toml";
+    Err(Diagnostic::new(Code::UnknownKey, message).hint("write lines such as `port = 8080` there, and publish"))
 }
 
 /// Asks a person to confirm. A script gets only the message.
@@ -304,6 +320,19 @@ pub(super) fn key(file: &Path, create: bool) -> Result<(), Diagnostic> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn bad_value_is_named_by_its_key_and_not_by_a_line() {
+        for (pair, named) in [
+            ("drift=fix", "`drift`"),
+            ("rollout.canarys=1", "`canaries`"),
+            ("scan_each=soon", "`scan_each`"),
+            ("directory=etc", "`directory`"),
+        ] {
+            let error = with_values(&SetPolicy::default(), &[pair.to_owned()]).unwrap_err().to_string();
+            assert!(error.contains(named) && !error.contains("line ") && !error.contains("openapi"), "{error}");
+        }
+    }
 
     #[test]
     fn assignment_sets_a_nested_key_and_an_empty_value_removes_it() {

@@ -128,7 +128,7 @@ fn default_hint(code: &str) -> Option<&'static str> {
         Some(Code::MalformedMessage) => {
             "check that the address is a Leaseward node, and its release: leaseward version --check-cluster"
         }
-        Some(Code::UnusableEntry) => "fix or remove the path in the message, then try again",
+        Some(Code::UnusableEntry) => "correct what the message names, then try again",
         Some(Code::WrongCa) => "check the address, and use the CA certificate or a join token of that cluster",
         Some(Code::CertificateExpired) => "check both machines' clocks, then the certificate: leaseward cert ls",
         Some(Code::JoinTokenUsed | Code::JoinTokenInvalid) => "create a new one: leaseward token create NAME --join",

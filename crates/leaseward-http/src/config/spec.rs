@@ -14,7 +14,7 @@ use leaseward_state::text::HIDDEN;
 use serde::{Deserialize, Deserializer, Serialize, de};
 use utoipa::ToSchema;
 
-use crate::model::toml_file::read_spec;
+use crate::model::toml_file::{read_generated, read_spec};
 use crate::model::{Duration, Problem};
 use crate::problem::invalid;
 
@@ -397,6 +397,15 @@ impl SetPolicy {
     /// A [`Problem`]: LW0103 with a suggestion for an unknown key, LW0101 for a wrong value. The detail names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
         read_spec(text, Self::validate)
+    }
+
+    /// As [`Self::from_toml`], for keys and values that come from no file.
+    ///
+    /// # Errors
+    /// A [`Problem`] whose detail names the key, and no line.
+    pub fn from_table(table: &toml::Table) -> Result<Self, Box<Problem>> {
+        let policy: Self = read_generated(&toml::to_string(table).map_err(|error| invalid(error.to_string()))?)?;
+        policy.validate().map(|()| policy)
     }
 
     pub(crate) fn validate(&self) -> Result<(), Box<Problem>> {

@@ -173,6 +173,11 @@ fn describe(text: &str, error: &toml::de::Error, code: Code) -> (Option<usize>, 
     (Some(line), problem)
 }
 
+/// Parses TOML that the user did not write as a file, so an error names only the key.
+pub(crate) fn read_generated<T: DeserializeOwned>(text: &str) -> Result<T, Box<Problem>> {
+    toml::from_str(text).map_err(|error| describe(text, &error, Code::Invalid).1)
+}
+
 /// Parses a spec file, and adds the line to an error from `validate`.
 pub(crate) fn read_spec<T: DeserializeOwned, S>(
     text: &str,
