@@ -111,6 +111,20 @@ async fn links_leave_a_set_only_by_its_policy_and_are_never_written_through() {
 }
 
 #[tokio::test]
+async fn template_is_named_once_while_templates_are_off_and_may_have_a_byte_order_mark() {
+    script(
+        r#"
+        mkdir src; printf '\xef\xbb\xbf{%% trim_blocks %%}\n{{ machine }}\n' >src/a.tmpl
+        lw publish app --from src 2>said; grep 'a.tmpl.*templates=true' said; cmp src/a.tmpl $m2/a.tmpl
+        lw publish app --from src 2>said; test $(grep -c templates=true said) = 0
+        lw put app b.tmpl --text b 2>said; grep 'b.tmpl.*templates=true' said
+        lw policy app templates=true; lw publish app --from src; test $(cat $m2/a) = m2
+    "#,
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn certbot_directory_is_published_through_its_links() {
     script(
         r#"

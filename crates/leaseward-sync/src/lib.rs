@@ -58,7 +58,7 @@ pub use member::render::secrets_fit;
 #[cfg(feature = "fuzzing")]
 pub use member::template::fuzzing::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
 pub use member::template::preview::{RenderedPreview, render_preview, render_version};
-pub use member::template::syntax::has_syntax;
+pub use member::template::syntax::{has_syntax, is_template};
 pub use origin::Origin;
 pub use patterns::exclude::skip_ignored_special_files;
 pub use scan::modes::{narrow_modes, narrow_scanned, narrowed_mode, private_mode};

@@ -10,10 +10,10 @@ use leaseward_state::config::Manifest;
 use leaseward_sync::format::secret::{Key, MORE_BYTES};
 use leaseward_sync::member::template::{Filler, Source, check_syntax};
 use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
-use leaseward_sync::{has_syntax, is_work_file};
+use leaseward_sync::{has_syntax, is_template, is_work_file};
 
 use super::links::{DanglingLinks, Entry};
-use super::query::listing;
+use super::query::{config_set, listing};
 use super::upload::blocking;
 use crate::api::not_found_as_none;
 use crate::output::diagnostic::Diagnostic;
@@ -57,6 +57,33 @@ pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a st
         note!(
             "warning: {set}: only the top {IGNORE_FILE} is read; move the patterns of {} there",
             format_paths(&nested)
+        );
+    }
+}
+
+/// Warns about templates that members would install as they are. Other programs have `.tmpl` files too, so each path is
+/// named only when it is added.
+pub(super) async fn warn_about_raw_templates<'a>(session: &Session, set: &str, paths: impl Iterator<Item = &'a str>) {
+    let mut raw: Vec<_> = paths.filter(|path| is_template(path)).collect();
+    if raw.is_empty() {
+        return;
+    }
+    let Ok(stored) = config_set(session, set).await else { return };
+    if let Some(stored) = stored {
+        if stored.policy.templates {
+            return;
+        }
+        if stored.version > 0
+            && let Ok(newest) = listing(session, set, stored.version).await
+        {
+            raw.retain(|path| newest.entries.iter().all(|entry| entry.path != *path));
+        }
+    }
+    if !raw.is_empty() {
+        note!(
+            "warning: {set}: templates are off, so members install these files as they are: {}; to render them: \
+             leaseward config policy {set} templates=true",
+            format_paths(&raw)
         );
     }
 }

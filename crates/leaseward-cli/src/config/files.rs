@@ -140,6 +140,8 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
         super::checks::file_changes(session, &config_set, &changes, key.clone()).await?;
         plan::confirm_lost_edits(session, &config_set).await?;
     }
+    let written: Vec<_> = changes.iter().filter(|change| !change.remove).map(|change| change.path.as_str()).collect();
+    super::checks::warn_about_raw_templates(session, &set, written.into_iter()).await;
     if key.is_none() {
         permissions::warn_about_given_modes(&set, &changes);
     }

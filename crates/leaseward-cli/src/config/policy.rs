@@ -118,8 +118,8 @@ pub(super) async fn policy(
 /// Reads a policy file. Also returns the keys that it states.
 fn read_policy(file: &Path) -> Result<(SetPolicy, toml::Table), Diagnostic> {
     let origin = crate::spec_file::origin(file);
-    let text = crate::spec_file::text(file)
-        .map_err(|error| Diagnostic::new(Code::BadValue, format!("{origin}: {error}")))?;
+    let text =
+        crate::spec_file::text(file).map_err(|error| Diagnostic::new(Code::BadValue, format!("{origin}: {error}")))?;
     let table = text.parse().unwrap_or_default();
     refuse_vars(&table)?;
     let invalid = |problem: Box<Problem>| Diagnostic::new(&problem.code, format!("{origin}: {}", problem.detail));

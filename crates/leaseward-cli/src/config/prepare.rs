@@ -228,6 +228,8 @@ pub(super) async fn prepare_directory(
 
     if policy.templates {
         upload.check_templates(key).await?;
+    } else {
+        checks::warn_about_raw_templates(session, set, files(upload.tree())).await;
     }
     if sealed.is_none() {
         refuse_sealed(set, from, upload.tree())?;
