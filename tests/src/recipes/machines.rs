@@ -67,7 +67,7 @@ impl Machines {
             let settings = format!(
                 "[node]\nname = '{name}'\nlisten = '{ip}:7420'\npeer_listen = '{ip}:7421'\nadvertise = '{ip}'\n\
                  data = '/run/data'\n[cluster]\njoin = [{join}]\n[tls]\nplain = true\n[log]\nformat = 'text'\n\
-                 [timing]\nlease_ttl = '{ttl:?}'\n[machine.targets]\nsites = '/etc/nginx/sites-enabled'"
+                 [timing]\nlease_ttl = '{ttl:?}'"
             );
             machines.write(&format!("{name}.toml"), &settings);
             machines.start_agent(name);

@@ -166,6 +166,7 @@ scenario_config() {
     on_all 'rm /etc/nginx/sites-enabled/*
         echo "include /var/lib/leaseward/agent/config/sites/*;" >/etc/nginx/conf.d/sites.conf'
     lw config policy sites --file /usr/share/leaseward/examples/nginx-policy.toml >log 2>&1
+    lw config policy sites directory= >log 2>&1
     publish_site one
     apply nginx "${nginx_spec[@]:?}" 'candidates = ["m1", "m2"]' 'config = ["sites"]'
     eventually prints '^one$' get 10.0.0.50
