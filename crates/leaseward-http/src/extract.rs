@@ -186,7 +186,9 @@ pub(crate) fn accepts_dry_run(path: &str) -> bool {
     can_be_tried(path)
         || matches!(
             parts[..],
-            ["", "v1", "configs", _, "rollback" | "rollout"] | ["", "v1", "timers", _, "run" | "stop"]
+            ["", "v1", "configs", _, "rollback" | "rollout"]
+                | ["", "v1", "timers", _]
+                | ["", "v1", "timers", _, "run" | "stop"]
         )
 }
 

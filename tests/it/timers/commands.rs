@@ -68,7 +68,7 @@ async fn job_waits_for_its_config_reads_its_env_file_and_logs_all_output() {
 
     site.works(
         "echo SECRET=hunter2 >job.env; mkdir app; echo a >app/a; leaseward machine label m1 app=yes
-         leaseward config policy app members.app=yes; leaseward config publish app app",
+         leaseward config policy app members.app=yes; leaseward config publish app --from app",
     );
     site.works("leaseward timer run a/b; leaseward timer run a/b");
     site.until("leaseward timer logs a/b --lines 20000 | grep -cx 5000 | grep -x 2").await;
