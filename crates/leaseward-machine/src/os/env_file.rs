@@ -108,7 +108,7 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
     let (mut rest, mut variables) = (text.trim_start(), BTreeMap::new());
     while !rest.is_empty() {
         if rest.starts_with(['#', ';']) {
-            rest = rest.split_once('\n').map_or("", |(_, rest)| rest.trim_start());
+            rest = rest.split_once(['\n', '\r']).map_or("", |(_, rest)| rest.trim_start());
             continue;
         }
 
@@ -134,7 +134,7 @@ fn value(chars: &mut Chars<'_>) -> Option<String> {
     let mut value_len = 0;
     while let Some(c) = chars.next() {
         match (quote, c) {
-            (None, '\n') => break,
+            (None, '\n' | '\r') => break,
             (None, ' ' | '\t') => {
                 value.extend(is_bare.then_some(c));
                 continue;
@@ -171,6 +171,7 @@ mod tests {
             ("A=one \\\ntwo", "one two"),
             ("A=it's a=b#c", "it's a=b#c"),
             ("A=1\nA=\n", ""),
+            ("# old Mac\rA=1\rA=2\r", "2"),
         ] {
             assert_eq!(parse(text), Ok(BTreeMap::from([("A".into(), expected.into())])), "{text:?}");
         }

@@ -69,6 +69,11 @@ impl Excludes {
         let mut rules = rule_builder();
         first.iter().try_for_each(|pattern| add_rule(&mut rules, pattern))?;
         for (number, line) in (1..).zip(text.lines()) {
+            // Such a line would be one pattern that matches nothing. `Icon[\r]` is the usual pattern for macOS's icons.
+            if line.trim_end().replace("[\r]", "").contains('\r') {
+                let reason = "a carriage return ends no line; save the file with LF or CRLF line endings";
+                return Err(Error::unusable(format!("{IGNORE_FILE}:{number}"), reason));
+            }
             if !line.starts_with('#') && !line.trim().is_empty() {
                 add_rule(&mut rules, line)
                     .map_err(|error| Error::unusable(format!("{IGNORE_FILE}:{number}"), error.to_string()))?;
@@ -151,6 +156,13 @@ mod tests {
         let appended = [b"*.log\n".to_vec(), utf16("*.key\r\n")].concat();
         let error = Excludes::of_source(&appended, &[]).unwrap_err().to_string();
         assert!(error.starts_with(".leasewardignore: line 2 has a NUL byte"), "{error}");
+    }
+
+    #[test]
+    fn lines_that_end_in_a_carriage_return_alone_are_refused() {
+        let error = Excludes::of_source(b"# secrets\r*.key\r", &[]).unwrap_err().to_string();
+        assert!(error.starts_with(".leasewardignore:1: a carriage return"), "{error}");
+        assert!(Excludes::of_source(b"Icon[\r]\r\n*.key\r", &[]).unwrap().matches("a.key", false));
     }
 
     #[test]
