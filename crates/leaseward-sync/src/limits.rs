@@ -401,3 +401,6 @@ pub const TRIAL_POLL: Duration = Duration::from_millis(100);
 
 /// For this long after a failure, a server that is ready may be in a crash loop.
 pub const RECENT_FAILURE: Duration = Duration::from_secs(60);
+
+/// How long a newer version waits for a server. With bad files, that server would take its whole start timeout.
+pub const START_PATIENCE: Duration = Duration::from_secs(5);

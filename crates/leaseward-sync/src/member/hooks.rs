@@ -32,7 +32,7 @@ pub(crate) use orphan::kill_orphaned_hook;
 
 use crate::fs::kernel;
 use crate::limits::{CHECK_CANCEL_INTERVAL, HOOK_OUTPUT_TIMEOUT, OUTPUT_BYTES_MAX};
-use crate::member::servers::{ServerReload, Servers};
+use crate::member::servers::{Reloaded, ServerReload, Servers};
 
 /// The placeholder for the new tree's path in a command.
 const TREE: &str = "{tree}";
@@ -66,14 +66,14 @@ impl Run<'_> {
     }
 
     /// Runs a reload in the context of its server. Blocks, on a blocking thread of the runtime.
-    pub(crate) fn reload_server(&self, servers: &dyn Servers, request: ServerReload) -> Result<(), Failure> {
+    pub(crate) fn reload_server(&self, servers: &dyn Servers, request: ServerReload) -> Result<Reloaded, Failure> {
         let hook = self.expanded();
         let paths = ["LEASEWARD_TREE", "LEASEWARD_TARGET"].map(|key| (key, self.target.display().to_string()));
         let variables = self.environment.clone().into_iter().chain(paths);
         let environment = variables.map(|(key, value)| (key.to_owned(), value)).collect();
         let name = hook.to_string();
         let reloading = servers.reload(ServerReload { hook: Some(hook), environment, ..request });
-        tokio::runtime::Handle::current().block_on(reloading).map(drop).map_err(|cause| self.failure(&name, &cause))
+        tokio::runtime::Handle::current().block_on(reloading).map_err(|cause| self.failure(&name, &cause))
     }
 
     fn failure(&self, name: &str, cause: &Failure) -> Failure {

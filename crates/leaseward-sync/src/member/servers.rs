@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
 
 use leaseward_state::server::Hook;
-use leaseward_state::{Failure, ServerName};
-use tokio::time::Instant;
+use leaseward_state::{Failure, ServerName, SetName};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::{Wanted, WantedVersion};
+use crate::limits::START_PATIENCE;
 
 /// Why a set's files have switched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +25,7 @@ pub enum Switch {
 }
 
 /// A reload of a server, requested after the set's files have switched.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct ServerReload {
     /// The server.
     pub server: ServerName,
@@ -34,13 +37,34 @@ pub struct ServerReload {
     pub environment: BTreeMap<String, String>,
     /// Why the files have switched.
     pub switch: Switch,
-    /// Returns whether another version is wanted by now.
-    pub is_superseded: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// Ends a long wait for the server.
+    pub patience: Patience,
 }
 
-impl Debug for ServerReload {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ServerReload").field("server", &self.server).finish_non_exhaustive()
+/// What a reload has done to a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reloaded {
+    /// Nothing: it has no hook, and the same variables.
+    Unconcerned,
+    /// It has the new files, if it runs.
+    Done,
+    /// It was restarted for its new variables.
+    Variables,
+}
+
+/// Tells when a switch should stop waiting for a server, so that a correction does not wait behind a bad version.
+#[derive(Debug, Clone)]
+pub struct Patience {
+    pub(super) wanted: watch::Receiver<Wanted>,
+    pub(super) set: SetName,
+    pub(super) live: Option<WantedVersion>,
+}
+
+impl Patience {
+    /// Waits for [`START_PATIENCE`], and then until another version is wanted or the member stops.
+    pub async fn ended(mut self) {
+        sleep(START_PATIENCE).await;
+        self.wanted.wait_for(|wanted| wanted.get(&self.set).is_none_or(|now| now.live != self.live)).await.ok();
     }
 }
 
@@ -67,10 +91,9 @@ pub trait Servers: Debug + Send + Sync + 'static {
         Box::pin(async { Vec::new() })
     }
 
-    /// Reloads a server in bounded time. Succeeds without effect if the server does not run here. Returns whether the
-    /// switch concerns the server: it has a hook, or other variables.
-    fn reload(&self, _reload: ServerReload) -> ServersFuture<'_, Result<bool, Failure>> {
-        Box::pin(async { Ok(false) })
+    /// Reloads a server in bounded time. Succeeds without effect if the server does not run here.
+    fn reload(&self, _reload: ServerReload) -> ServersFuture<'_, Result<Reloaded, Failure>> {
+        Box::pin(async { Ok(Reloaded::Unconcerned) })
     }
 
     /// Returns how a server is doing.

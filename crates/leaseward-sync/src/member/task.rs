@@ -124,6 +124,8 @@ pub(crate) struct TaskState {
     trial: Option<Trial>,
     /// The servers that were healthy until a version failed, if no other has been live since.
     proven: Vec<ServerName>,
+    /// A server that the last switch has restarted for its `env_file`.
+    restarted: Option<ServerName>,
     following: RerenderState,
     /// The version that reads the cluster and fails to render or pass its check, and since when.
     failing: Option<(WantedVersion, Instant)>,

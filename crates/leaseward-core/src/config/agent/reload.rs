@@ -12,17 +12,14 @@ use leaseward_machine::supervisor::Phase;
 use leaseward_machine::{Condition, Error, Exec, ExecOutput, Supervisor};
 use leaseward_state::server::{Exit, Hook, Reload};
 use leaseward_state::{Failure, MachineName, ServerName};
-use leaseward_sync::limits::OUTPUT_BYTES_MAX;
-use leaseward_sync::member::servers::{Health, ServerReload, Servers, ServersFuture, Switch};
+use leaseward_sync::limits::{OUTPUT_BYTES_MAX, START_PATIENCE};
+use leaseward_sync::member::servers::{Health, Reloaded, ServerReload, Servers, ServersFuture, Switch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::Client;
 use crate::limits::{RELOAD_POLL_INTERVAL, RELOAD_START_WAIT_MAX};
 use crate::service::step_down::step_down;
-
-/// How long a newer version waits for a starting server. With bad files, that server would take its whole start timeout.
-const START_PATIENCE: Duration = Duration::from_secs(5);
 
 /// How long the supervisor may take to notice the exit of a server that a reload did not reach.
 const EXIT_NOTICED_AFTER: Duration = Duration::from_millis(200);
@@ -71,10 +68,10 @@ impl Servers for Reloader {
         })
     }
 
-    fn reload(&self, reload: ServerReload) -> ServersFuture<'_, Result<bool, Failure>> {
+    fn reload(&self, reload: ServerReload) -> ServersFuture<'_, Result<Reloaded, Failure>> {
         Box::pin(async move {
             let Some((server, need)) = self.bounded(self.outdated(&reload)).await?? else {
-                return Ok(reload.hook.is_some());
+                return Ok(if reload.hook.is_some() { Reloaded::Done } else { Reloaded::Unconcerned });
             };
             let restarts = reload.hook.as_ref().is_some_and(|hook| hook.restart);
             if server.is_suspended {
@@ -92,7 +89,7 @@ impl Servers for Reloader {
                 Some(hook) => self.run_hook(&server, hook, reload).await?,
                 None => self.restart(&server, &reload, restarts).await?,
             }
-            Ok(true)
+            Ok(if need == Need::Variables { Reloaded::Variables } else { Reloaded::Done })
         })
     }
 
@@ -185,18 +182,12 @@ impl Reloader {
     /// trial, which knows whether the server was healthy before.
     async fn restart(&self, server: &Condition, reload: &ServerReload, must_start: bool) -> Result<(), Failure> {
         self.bounded(step_down(&self.client, &self.machine, Some(&reload.server))).await?;
-        let superseded = async {
-            sleep(START_PATIENCE).await;
-            while !(reload.is_superseded)() {
-                sleep(RELOAD_POLL_INTERVAL).await;
-            }
-        };
         tokio::select! {
             outcome = self.bounded(self.supervisor.restart_in_place(&reload.server, server.report.token)) => match outcome? {
                 Err(error) if must_start && !matches!(error, Error::NotHere { .. }) => Err(error.to_string().into()),
                 _ => Ok(()),
             },
-            () = superseded => match reload.switch {
+            () = reload.patience.clone().ended() => match reload.switch {
                 Switch::WayBack => Ok(()),
                 _ => Err("the server was still starting when another version arrived".into()),
             },

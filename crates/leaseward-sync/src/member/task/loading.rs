@@ -2,7 +2,7 @@
 //! has changed.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use leaseward_state::config::SetStep;
 use leaseward_state::server::Hook;
@@ -13,19 +13,20 @@ use super::SetTask;
 use crate::member::WantedSet;
 use crate::member::hooks::Run;
 use crate::member::prepare::{Member, environment};
-use crate::member::servers::{ServerReload, Switch};
+use crate::member::servers::{Patience, Reloaded, ServerReload, Switch};
 
 /// What a blocking job needs to load a set's files.
 pub(super) struct Loader {
     pub(super) member: Member,
-    is_superseded: Arc<dyn Fn() -> bool + Send + Sync>,
+    pub(super) patience: Patience,
+    /// The first server that was restarted for its variables.
+    pub(super) restarted: Arc<OnceLock<ServerName>>,
 }
 
 impl SetTask {
     pub(super) fn loader(&self, want: &WantedSet) -> Loader {
-        let (wanted, set, live) = (self.wanted.clone(), self.set.clone(), want.live);
-        let is_superseded = Arc::new(move || wanted.borrow().get(&set).is_none_or(|now| now.live != live));
-        Loader { member: self.member(want), is_superseded }
+        let patience = Patience { wanted: self.wanted.clone(), set: self.set.clone(), live: want.live };
+        Loader { member: self.member(want), patience, restarted: Arc::default() }
     }
 
     /// Returns the servers that a switch may reload or restart.
@@ -60,38 +61,38 @@ impl Loader {
             has_env_file: with_env_file.contains(server),
             environment: std::collections::BTreeMap::new(),
             switch,
-            is_superseded: Arc::clone(&self.is_superseded),
+            patience: self.patience.clone(),
         };
 
         // The hook comes first, because it may prepare what a restarted server needs.
-        let mut concerned = Vec::new();
+        let mut outcomes = Vec::new();
         if let Some(hook) = &spec.reload {
             let (environment, is_secret) = (environment(set, version, before), spec.key.is_some());
             let run = Run { hook, environment, target, tree: target, state_dir, is_secret };
             let _running = running.begin(SetStep::Reload, hook);
             match &hook.server {
-                Some(server) => run.reload_server(&**servers, request(server))?,
+                Some(server) => outcomes.push((server, run.reload_server(&**servers, request(server))?)),
                 None => run.run_to_end()?,
             }
-            concerned.extend(hook.server.clone());
         }
 
-        for server in &with_env_file {
-            if concerned.contains(server) {
-                continue;
-            }
+        let named = spec.reload.as_ref().and_then(|hook| hook.server.as_ref());
+        for server in with_env_file.iter().filter(|server| Some(*server) != named) {
             let restart = restart_of(server);
             let _running = running.begin(SetStep::Reload, &restart);
             let reloaded = runtime.block_on(servers.reload(request(server)));
-            if reloaded.map_err(|why| why.without_output().context(&restart))? {
-                concerned.push(server.clone());
-            }
+            outcomes.push((server, reloaded.map_err(|why| why.without_output().context(&restart))?));
         }
-        Ok(concerned)
+
+        if let Some((server, _)) = outcomes.iter().find(|(_, outcome)| *outcome == Reloaded::Variables) {
+            self.restarted.get_or_init(|| (*server).clone());
+        }
+        outcomes.retain(|(_, outcome)| *outcome != Reloaded::Unconcerned);
+        Ok(outcomes.into_iter().map(|(server, _)| server.clone()).collect())
     }
 }
 
-/// Returns the hook that reports show for a server that is restarted for its `env_file`.
+/// Returns the hook that stands for the restart of a server whose `env_file` has changed.
 pub(super) fn restart_of(server: &ServerName) -> Hook {
     Hook { server: Some(server.clone()), restart: true, ..Hook::new(Vec::new(), 0) }
 }

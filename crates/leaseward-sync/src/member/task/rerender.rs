@@ -12,9 +12,11 @@ use std::time::Duration;
 
 use leaseward_state::Failure;
 use leaseward_state::config::Digest;
+use leaseward_state::config::spec::SetSpec;
 use leaseward_state::server::Hook;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::loading::restart_of;
 use super::reload_marker::ReloadMarker;
 use super::{OpenSet, Outcome, SetTask};
 use crate::error::Error;
@@ -111,7 +113,10 @@ impl SetTask {
             return Err(Error::ReloadFailed { why: reason.clone(), stays: false }.into());
         }
 
-        let restarts = want.spec.reload.as_ref().is_some_and(|hook| hook.restart);
+        // A template that fills an `env_file` restarts its server too, and needs the same pacing.
+        let reload = self.state.restarted.as_ref().map(restart_of).or_else(|| want.spec.reload.clone());
+        let paced = SetSpec { reload, ..SetSpec::clone(&want.spec) };
+        let restarts = paced.reload.as_ref().is_some_and(|hook| hook.restart);
         let pause = self.state.following.restarts.undone(REPAIR_BACKOFF_MAX).filter(|_| restarts);
         if pause.is_some_and(|pause| pause > BACKOFF_RESET_AFTER) {
             let reason = "the templates' inputs change after every restart, so the next restart is delayed: read nothing \
@@ -125,7 +130,7 @@ impl SetTask {
             if let Some(pause) = pause {
                 sleep(pause).await;
             }
-            source.acquire_slot(&want.spec).await
+            source.acquire_slot(&paced).await
         };
         let Some(slot) = self.unless_superseded(want, slot).await else { return Ok(Outcome::Superseded) };
         if slot.is_some() || pause.is_some() {
@@ -162,7 +167,7 @@ impl SetTask {
         self.state.following.unloadable = failed.map(|failed| (prepared.wanted.manifest, failed.reload, failed.why));
         self.undrain_if_ready();
 
-        if restarts && slot.is_some() {
+        if restarts && slot.is_some() || self.state.restarted.is_some() {
             // Keep the slot during this wait, so that no member acts on the state of a restarting server.
             self.unless_superseded(want, sleep(RESTART_SETTLE_TIME)).await;
             self.state.following.restarts.done();

@@ -87,7 +87,7 @@ impl SetTask {
         let loader = self.loader(want);
         let open_set = opened.clone();
         let marker = ReloadMarker::new(&self.dirs);
-        let running = loader.member.running.clone();
+        let (running, restarted) = (loader.member.running.clone(), Arc::clone(&loader.restarted));
         let before = self.state.live.map_or(0, |live| live.version);
         let fallback_source = self.fallback_source(want);
 
@@ -164,6 +164,7 @@ impl SetTask {
         // After a failure, only the disk knows which version is live.
         let live = opened.with_disk(|disk| Ok(disk.live())).await?;
         self.state.live = live;
+        self.state.restarted = restarted.get().cloned();
         let (trial, loaded) = done?;
         let Err((error, files, has_harmed)) = loaded else {
             if switch != Switch::SameVersion {
@@ -234,7 +235,12 @@ fn confirm(loader: &Loader, trial: &Trial) -> Result<(), Failure> {
     let Some(first) = trial.watched.first() else { return Ok(()) };
     let hook = loader.member.spec.reload.clone().unwrap_or_else(|| restart_of(first));
     let _running = loader.member.running.begin(SetStep::Reload, &hook);
-    Handle::current().block_on(trial.confirm())
+    Handle::current().block_on(async {
+        tokio::select! {
+            verdict = trial.confirm() => verdict,
+            () = loader.patience.clone().ended() => Err("another version arrived before the server had passed its check".into()),
+        }
+    })
 }
 
 /// Returns the rollback target for a switch. After an incomplete switch, prefers the version in the marker, because the
