@@ -49,7 +49,7 @@ async fn version_that_harms_the_canary_reaches_no_other_member() {
     );
     let (pid, is_restored) = (field(&site, "web.n1", "pid"), "tail -n1 web.m2.log | grep one; test -e web.m2.ready");
 
-    site.fails("leaseward config put app a --text crash", "server web.m2 failed after the switch: exited with 7");
+    site.fails("leaseward config put app a --text crash", "web.m2: the server failed after the switch: exit 7");
     site.until(is_restored).await;
     site.works("leaseward wait config/app=synced; leaseward wait server/web.m2=running");
 
@@ -99,7 +99,7 @@ async fn changed_env_file_reaches_every_server_that_reads_it() {
     let before = starts();
     site.works(&put("# rotated\nWORD=\"newer\""));
     site.fails(&put("WORD=\"open"), "env_file");
-    site.works("leaseward server pause job");
+    site.works("leaseward server pause job --message test");
     site.fails(&format!("leaseward config policy app reload=; {}", put("WORD=last")), "paused");
     assert_eq!(starts(), before);
 }

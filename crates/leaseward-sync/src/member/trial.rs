@@ -107,7 +107,7 @@ impl Trial {
             let health = self.servers.health(server).await;
             if let Some((_, why)) = health.last_failure.filter(|(at, _)| Some(*at) >= self.since) {
                 // The server's output may quote an encrypted set, and its code would hide that of the rejection.
-                return Err(format!("server {server} failed after the switch: {}", why.reason()).into());
+                return Err(format!("{server}: the server failed after the switch: {}", why.reason()).into());
             }
             is_clear &= !health.is_in_doubt;
         }
@@ -144,8 +144,12 @@ mod tests {
         let (start, users) = (Instant::now(), [ServerName::new("web").unwrap()]);
         sleep(Duration::from_millis(100)).await;
         let trial = Trial::begin(Arc::new(Scripted(start, script)), &users, &users[..usize::from(is_proven)]).await;
-        let verdict = trial.confirm().await.map_err(|why| why.to_string());
-        assert!(verdict.clone().err().is_none_or(|why| why == "server web failed after the switch: exited with 1"));
+        let verdict = trial.confirm().await;
+        if let Err(why) = verdict.clone() {
+            let error = crate::member::fetch::AttemptError::from(crate::Error::ReloadFailed { why, stays: false });
+            let shown = Failure::from(error.to_string()).public();
+            assert_eq!(shown, "LW0812: reload failed: web: the server failed after the switch: exited with 1");
+        }
         (verdict.is_ok(), start.elapsed().as_secs())
     }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use leaseward_state::config::SetStep;
+use leaseward_state::limits::HOOK_MS_MAX;
 use leaseward_state::server::Hook;
 use leaseward_state::{Failure, ServerName};
 use tokio::runtime::Handle;
@@ -94,5 +95,5 @@ impl Loader {
 
 /// Returns the hook that stands for the restart of a server whose `env_file` has changed.
 pub(super) fn restart_of(server: &ServerName) -> Hook {
-    Hook { server: Some(server.clone()), restart: true, ..Hook::new(Vec::new(), 0) }
+    Hook { server: Some(server.clone()), restart: true, ..Hook::new(Vec::new(), HOOK_MS_MAX) }
 }

@@ -119,8 +119,8 @@ impl SetTask {
         let restarts = paced.reload.as_ref().is_some_and(|hook| hook.restart);
         let pause = self.state.following.restarts.undone(REPAIR_BACKOFF_MAX).filter(|_| restarts);
         if pause.is_some_and(|pause| pause > BACKOFF_RESET_AFTER) {
-            let reason = "the templates' inputs change after every restart, so the next restart is delayed: read nothing \
-                       that the restart changes, or reload with a signal";
+            let reason = "restart: the templates' inputs change after every restart, so the next one is delayed: read \
+                       nothing that the restart changes, or reload with a signal";
             return Err(Error::ReloadFailed { why: reason.into(), stays: true }.into());
         }
 

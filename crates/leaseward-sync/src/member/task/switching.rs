@@ -238,7 +238,7 @@ fn confirm(loader: &Loader, trial: &Trial) -> Result<(), Failure> {
     Handle::current().block_on(async {
         tokio::select! {
             verdict = trial.confirm() => verdict,
-            () = loader.patience.clone().ended() => Err("another version arrived before the server had passed its check".into()),
+            () = loader.patience.clone().ended() => Err(format!("{first}: another version arrived before its check passed").into()),
         }
     })
 }

@@ -53,7 +53,7 @@ impl SetTask {
         }
 
         let (version, step, command) = (goal.number, SetStep::Reload, "health check of the reloaded server".to_owned());
-        let timeout_ms = want.spec.reload.as_ref().map_or(0, |hook| hook.timeout_ms);
+        let timeout_ms = want.spec.reload.as_ref().map_or(leaseward_state::limits::HOOK_MS_MAX, |hook| hook.timeout_ms);
         self.report(SyncState::Running { version, step, command, elapsed_ms: 0, timeout_ms }).await;
         let why = match self.unless_superseded(want, trial.verdict()).await {
             None => return Ok(Outcome::Superseded),
