@@ -1,6 +1,7 @@
 //! What an operator types and looks for: times, keys, versions, hosts and tokens. One cluster serves every check.
 
 use std::fs;
+use std::time::Duration;
 
 use leaseward_tests::Lab;
 use serde_json::json;
@@ -72,6 +73,12 @@ async fn lease_has_its_host_and_back_keeps_the_place(lab: &Lab, browser: &mut Br
     for number in 10..60 {
         define(lab, &format!("leases/job-{number}"), json!({ "holder": "chosen", "ttl": "10m" })).await;
     }
+    // A program of the library comes through the peer port.
+    let program = leaseward::Cluster::connect(&lab.peer(0).to_string()).await.expect("it connects");
+    let request = program.lease("library").expect("a name").ttl(Duration::from_secs(600));
+    let _held = request.acquire().await.expect("the lease is free");
+    assert_eq!(lab.works(&["lease", "get", "library", "-o", "field=.host"]).trim(), "n1");
+
     browser.open("#/leases");
     browser.until(lab, &["job-59\t● held\tchosen\tn1"]).await;
     let place = browser.evaluate("scrollTo(0, 600), scrollY");
