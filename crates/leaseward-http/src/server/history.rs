@@ -88,7 +88,8 @@ fn failure_at(state: &State, name: &ServerName, events: &[&RecordedEvent], index
             let next_step = || {
                 events[index + 1..].iter().filter(is_own).find_map(|recorded| match &recorded.event {
                     Event::ServerAssigned { cause, .. } => Some(matches!(cause, Cause::Crashed | Cause::RolledBack)),
-                    Event::ServerFailed { .. } => Some(true),
+                    // The leader places a server again at once, unless it has failed.
+                    Event::ServerFailed { .. } | Event::ServerDefined { .. } | Event::ServerWanted { .. } => Some(true),
                     _ => None,
                 })
             };

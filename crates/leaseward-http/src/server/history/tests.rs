@@ -145,6 +145,11 @@ fn stop_has_the_cause_that_the_events_around_it_show() {
     assert_eq!(story.summary(), "start_failed x2 Ongoing");
     assert_eq!(story.incidents()[0].incident.last_failure.as_deref(), Some(missing));
 
+    // A new spec erases the server's record of its failures.
+    let mut story = Story::assigned();
+    story.run_for(5).end("exit 7").add(Event::ServerDefined { server: pay(), version: 2 });
+    assert_eq!(story.assign("m1", Cause::Started).run_for(0).summary(), "crashed x1 Recovered");
+
     let stopping = || {
         let mut story = Story::assigned();
         story.run_for(5).report(ServerStatus::Stopping);

@@ -78,8 +78,10 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
 
     store_server(state, &assign.server, server);
     marks::clear_instance(state, &assign.server);
-    // An operator's start or the loss of a machine begins a new count of restarts.
-    if matches!(assign.cause, Cause::Started | Cause::MachineLost | Cause::MachineRestarted) {
+    // An operator's start or the loss of a machine begins a new count of restarts, unless a crash loop goes on.
+    if matches!(assign.cause, Cause::Started | Cause::MachineLost | Cause::MachineRestarted)
+        && !state.servers.retries.contains_key(&assign.server)
+    {
         edit_marks(state, &assign.server, |marks| marks.failed_runs = 0);
     }
     state.machines.orders_changed(&assign.machine, state.revision());

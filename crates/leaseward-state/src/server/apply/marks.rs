@@ -32,13 +32,14 @@ pub(super) fn mark_interrupted(state: &mut State, name: &ServerName) {
     }
 }
 
-/// Carries the restarts of an instance over to the next one, if its last run has failed.
+/// Carries the restarts of an instance over to the next one, if its last run has failed or the server is retried.
 pub(super) fn count_runs(state: &mut State, name: &ServerName, server: &Server, ended: &Assignment) {
     let has_failed = server.failures.last().is_some_and(|it| (it.token, it.attempt) == (ended.token, ended.restarts));
+    let is_carried = has_failed || state.servers.retries.contains_key(name);
     if state.feature_level() >= CRASH_LOOPS {
         let runs = ended.restarts.saturating_add(1);
         edit_marks(state, name, |marks| {
-            marks.failed_runs = if has_failed { marks.failed_runs.saturating_add(runs) } else { 0 };
+            marks.failed_runs = if is_carried { marks.failed_runs.saturating_add(runs) } else { 0 };
         });
     }
 }
