@@ -7,7 +7,9 @@ use leaseward_failover::plan::was_lost_with_most;
 use leaseward_state::event::RecordedEvent;
 use leaseward_state::limits::STABLE_AFTER_MS;
 use leaseward_state::notify::{QuorumLoss, quorum_losses};
-use leaseward_state::server::{Cause, FenceCapability, FenceProof, ServerStatus, retrying, server_grace_ms};
+use leaseward_state::server::{
+    Cause, FenceCapability, FenceProof, Placement, ServerStatus, is_retried, server_grace_ms,
+};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
 use super::machine_of;
@@ -312,9 +314,13 @@ impl<'a> OpenIncident<'a> {
                 self.incident.to = Some(machine.to_string());
                 self.phase("decided", at, text);
             }
-            Event::ServerFailed { .. } => {
+            Event::ServerFailed { server, .. } => {
                 self.phase("failed", at, text);
-                self.outcome = Some(IncidentOutcome::Failed);
+                // A server without a failure limit is only reported as failed, and its outage goes on.
+                let is_given_up = self.state.server(server).is_none_or(|it| {
+                    matches!(it.placement, Placement::Failed { .. }) || !is_retried(self.state, &it.spec.restart)
+                });
+                self.outcome = is_given_up.then_some(IncidentOutcome::Failed);
             }
             Event::ServerReported { status, .. } => self.add_report(at, text, status),
             _ => {}
@@ -368,9 +374,6 @@ impl<'a> OpenIncident<'a> {
 
     /// Returns the server's latest incident as it stands at `now`. `obstacle` is what keeps the server from running.
     pub(super) fn at_present(mut self, name: &ServerName, now: UnixMillis, obstacle: Option<String>) -> Timeline {
-        if retrying(self.state, name).is_some() {
-            self.outcome = None;
-        }
         let is_unproven = self.is_up() && !self.has_recovered(now);
         if is_unproven {
             self.up_since = None;
