@@ -1,6 +1,6 @@
 //! `leaseward config`: dispatches the subcommands for config sets.
 
-use leaseward_http::model::{ConfigSetList, ConfigVersion, ConfigVersionList, Rollback};
+use leaseward_http::model::{ConfigDiff, ConfigSetList, ConfigVersion, ConfigVersionList, Rollback};
 use reqwest::Method;
 use serde_json::Value;
 
@@ -62,7 +62,11 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
             let mut condition = Vec::new();
             if plan::is_asked(session) {
                 let newest = query::newest(session, &set, None).await?;
-                plan::edits_lost(session, &set).await?.inspect(|line| note!("{line}"));
+                // Members install only new content, so their edits outlast a rollback that changes no file.
+                let diff: ConfigDiff = api.get(Route::set(&set)?.then("diff").with("from", to)).await?;
+                if !diff.files.is_empty() {
+                    plan::edits_lost(session, &set).await?.inspect(|line| note!("{line}"));
+                }
                 condition.push(("If-Match", format!("\"v{newest}\"")));
             }
             session.confirm(&format!("This rolls back {set} to the content of version {to} on every member."))?;
