@@ -129,7 +129,7 @@ async fn fetch_outcome(
         let config_set: ConfigSet = session.api.get(Route::set(set)?).await?;
         let outcome = match find_rollback(session, &config_set, Some(version)).await? {
             Some((_, reason)) => rolled_back(set, version, reason),
-            None => published(&ConfigSet { rollout: members.rollout, ..config_set }, &members.items, version),
+            None => published(&ConfigSet { rollout: members.rollout, ..config_set }, &members.items, version, false),
         };
         Ok::<_, Diagnostic>((outcome, members.items, members.version))
     };

@@ -21,9 +21,10 @@ pub fn rolled_back(set: &str, version: u64, reason: String) -> ActionOutcome {
         .hint(format!("leaseward config history {set}"), "show the current version and its reason")
 }
 
-/// Returns the outcome of a version that was not rolled back, from all members of its set.
+/// Returns the outcome of a version that was not rolled back, from all members of its set. If the members watch servers
+/// (`is_watched`), the version can fail until its rollout ends.
 #[must_use]
-pub fn published(set: &ConfigSet, members: &[MemberSync], version: u64) -> ActionOutcome {
+pub fn published(set: &ConfigSet, members: &[MemberSync], version: u64, is_watched: bool) -> ActionOutcome {
     let (name, tally) = (&set.name, Tally::of(members, version, set.version));
     let rollout = set.rollout.as_ref().filter(|rollout| rollout.version == version);
     let progress =
@@ -39,6 +40,10 @@ pub fn published(set: &ConfigSet, members: &[MemberSync], version: u64) -> Actio
                 format!("{name} v{version}: live on {} of {}", tally.live.len(), counted(members.len(), "member"));
             let waits = tally.rejecting.iter().map(|it| rejection(it)).chain(tally.pending.iter().map(progress));
             ActionOutcome::running(sentence).because(first_few(waits.collect()))
+        }
+        Some(rollout) if is_watched && rollout.lost.is_empty() && tally.live.iter().any(|it| is_awaited(it)) => {
+            let members = counted(tally.live.len(), "member");
+            ActionOutcome::running(format!("{name} v{version}: live on {members}, and in its last bake time"))
         }
         _ if tally.rejecting.is_empty() => live(name, version, &tally),
         _ => rejected(name, version, &tally.rejecting),
@@ -178,7 +183,7 @@ mod tests {
             "name": "app", "version": 2, "versions_kept": 2, "in_sync": 0, "members": 1, "policy": {},
             "policy_version": 0, "created": "1", "modified": "7",
         });
-        published(&merged(plain, set), &members.iter().enumerate().map(member).collect::<Vec<_>>(), 2)
+        published(&merged(plain, set), &members.iter().enumerate().map(member).collect::<Vec<_>>(), 2, true)
     }
 
     #[test]
@@ -228,6 +233,7 @@ mod tests {
             } })
         };
         assert_eq!(outcome(&[has, refused], &rolling(2, None)).phase, Running);
+        assert_eq!(outcome(&[has], &rolling(2, None)).phase, Running, "its server can still crash");
         let halted = outcome(&[has], &rolling(2, Some("m1 failed")));
         assert_eq!((halted.phase, halted.because), (Failed, vec!["m1 failed".to_owned()]));
         assert_eq!(outcome(&[has, refused], &rolling(3, Some("m1 failed"))), outcome(&[has, refused], plain));

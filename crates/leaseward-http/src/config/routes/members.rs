@@ -90,6 +90,17 @@ async fn outcome(
     };
     Ok(match rollback::find(&set, &versions, Some(number), diff).await? {
         Some((_, reason)) => version::rolled_back(&set.name, number, reason),
-        None => version::published(&set, &view::members(state, name, stored, state.members_of(name, stored)), number),
+        None => {
+            let members = view::members(state, name, stored, state.members_of(name, stored));
+            version::published(&set, &members, number, stored.rollout.is_some() && reloads_servers(state, name, stored))
+        }
     })
+}
+
+/// Returns whether a version of the set can reload or restart a server.
+fn reloads_servers(state: &ClusterState, name: &SetName, set: &ConfigSet) -> bool {
+    set.spec.reload.as_ref().is_some_and(|hook| hook.server.is_some())
+        || state
+            .servers()
+            .any(|(_, it)| it.spec.env_file.is_some() && it.spec.needs_sets.iter().any(|set| set == name.as_str()))
 }
