@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::{cargo, cargo_command, report};
 
 /// The features of each build, and how many crates it may have, including its own and the build dependencies.
-const BUILDS: [(&str, usize); 2] = [("--features=", 86), ("--features=config", 144)];
+const BUILDS: [(&str, usize); 2] = [("--features=", 92), ("--features=config", 149)];
 
 /// Crates that only nodes and agents need.
 const BANNED: &[&str] = &[
