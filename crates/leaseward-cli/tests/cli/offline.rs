@@ -39,7 +39,7 @@ fn long_help_lists_own_flags_apart_from_global_ones() {
     };
     for (command, expected) in [
         ("run --help", "--lease --ttl --wait --restart --grace --allow-unfenced --help"),
-        ("server move --help", "--to --no-rollback --help"),
+        ("server move --help", "--to --no-rollback --stable-for --help"),
     ] {
         let output = leaseward(&command.split(' ').collect::<Vec<_>>());
         let help = String::from_utf8_lossy(&output.stdout);
