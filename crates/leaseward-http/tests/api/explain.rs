@@ -91,6 +91,8 @@ async fn lease_explanation_shows_holder_and_waiters() {
     let cluster = Cluster::start(1).await;
     let explain = || async { cluster.get("/v1/explain/lease/batch/nightly").await.ok(200) };
     assert_eq!(explain().await["sentence"], "batch/nightly is free.");
+    // A host is recorded once the node has applied the new cluster's feature level, which precedes this write.
+    cluster.session("earlier").await;
     let (first, second) = (cluster.session("first").await, cluster.session("second").await);
     let body = json!({ "session": first, "holder": "one" });
     let held = cluster.put("/v1/leases/batch/nightly", body).await.ok(200);
