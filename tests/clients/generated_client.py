@@ -96,6 +96,8 @@ def read_everything(client, operation_id):
     lease = acquire_lease.sync("pay", client=client, body=models.AcquireLease(holder="generated", ttl="10m"))
     http = client.get_httpx_client()
     http.put("/v1/timers/pay", json={"every": "1h", "command": ["/bin/true"]}).raise_for_status()
+    http.post("/v1/timers/pay/run").raise_for_status()
+    until(lambda: http.get("/v1/timers/pay/logs").is_success)
     http.put("/v1/receivers/pay", json={"command": ["/bin/true"]}).raise_for_status()
     http.put("/v1/kv/key?key=pay", json={"value": "1"}).raise_for_status()
     service = {"candidates": ["pay"], "activate": ["/bin/true"], "deactivate": ["/bin/true"]}

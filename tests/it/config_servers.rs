@@ -51,7 +51,7 @@ async fn version_that_harms_the_canary_reaches_no_other_member() {
 
     site.fails("leaseward config put app a --text crash", "web.m2: the server failed after the switch: exit 7");
     site.until(is_restored).await;
-    site.works("leaseward wait config/app=synced; leaseward wait server/web.m2=running");
+    site.works("leaseward wait config/app=synced@3; leaseward wait server/web.m2=running");
 
     // A check that fails late in the bake time halts the rollout, and the canary returns to the files that worked.
     site.works("leaseward config policy app rollout.roll_back=false; leaseward config put app a --text two --no-wait");

@@ -68,7 +68,7 @@ impl Excludes {
     fn after(first: &[&str], text: &str, patterns: &[String]) -> Result<Self> {
         let mut rules = rule_builder();
         first.iter().try_for_each(|pattern| add_rule(&mut rules, pattern))?;
-        for (number, line) in (1..).zip(text.lines()) {
+        for (number, line) in (1..).zip(text.trim_suffix('\r').lines()) {
             // Such a line would be one pattern that matches nothing. `Icon[\r]` is the usual pattern for macOS's icons.
             if line.trim_end().replace("[\r]", "").contains('\r') {
                 let reason = "a carriage return ends no line; save the file with LF or CRLF line endings";
