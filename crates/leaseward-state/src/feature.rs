@@ -148,6 +148,9 @@ pub(crate) const SESSION_HOSTS: u32 = 31;
 /// A server's restarts are counted across machines, and failovers outlast the other events.
 pub(crate) const CRASH_LOOPS: u32 = 31;
 
+/// The first entries of a restarted leader set the state's date, even if their cluster time lags.
+pub(crate) const RESTART_STAMPS: u32 = 31;
+
 /// A config policy may name the directory of its set.
 pub(crate) const SET_DIRECTORIES: u32 = 31;
 

@@ -11,7 +11,7 @@
 use super::{CAPABILITIES, State};
 use crate::clock_step::ClockStep;
 use crate::doc::document;
-use crate::feature::CLOCK_STEPS;
+use crate::feature::{CLOCK_STEPS, RESTART_STAMPS};
 use crate::limits::{CLOCK_STEP_MS_MIN, CLOCK_STEPS_KEPT_MAX, FAILURE_WINDOW_MS_MIN, STABLE_AFTER_MS};
 use crate::record::stored::DocRow;
 use crate::token::{ClusterMillis, Revision, UnixMillis};
@@ -32,8 +32,11 @@ impl DocRow for ClockSteps {
 impl State {
     pub(super) fn advance_clocks(&mut self, wall_time: UnixMillis, elapsed: ClusterMillis) {
         if self.feature_level >= CLOCK_STEPS {
-            // An entry that was overtaken on its way to the log has an outdated stamp.
-            let Some(delta_ms) = elapsed.0.checked_sub(self.elapsed.0) else { return };
+            // An entry that was overtaken on its way to the log has an outdated stamp. But the cluster time of a
+            // restarted leader also lags, until it has applied the end of its log, and its wall clock is right.
+            let is_later =
+                self.feature_level >= RESTART_STAMPS && wall_time.0.saturating_sub(self.now.0) > CLOCK_STEP_MS_MIN;
+            let Some(delta_ms) = elapsed.0.checked_sub(self.elapsed.0).or(is_later.then_some(0)) else { return };
             let expected = UnixMillis(self.now.0.saturating_add(delta_ms));
             if wall_time.0.abs_diff(expected.0) > CLOCK_STEP_MS_MIN {
                 self.step_clock(ClockStep { from: expected, to: wall_time, window_ms: self.failure_window_ms() });
@@ -107,5 +110,23 @@ impl State {
                         .assignment()
                         .is_some_and(|assignment| self.age_ms(assignment.at, assignment.token.revision()) <= recent_ms)
             })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_entry_after_an_outage_has_its_own_date_although_its_cluster_time_lags() {
+        let after = |level: u32, wall_ms: u64| {
+            let mut state = State { feature_level: level, ..State::default() };
+            state.advance_clocks(UnixMillis(50_000), ClusterMillis(900));
+            state.advance_clocks(UnixMillis(wall_ms), ClusterMillis(700));
+            (state.now.0, state.elapsed.0)
+        };
+        assert_eq!(after(RESTART_STAMPS, 70_000), (70_000, 900));
+        assert_eq!(after(RESTART_STAMPS, 40_000), (50_000, 900), "it was overtaken");
+        assert_eq!(after(RESTART_STAMPS - 1, 70_000), (50_000, 900));
     }
 }
