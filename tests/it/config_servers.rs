@@ -55,7 +55,7 @@ async fn version_that_harms_the_canary_reaches_no_other_member() {
 
     // A check that fails late in the bake time halts the rollout, and the canary returns to the files that worked.
     site.works("leaseward config policy app rollout.roll_back=false; leaseward config put app a --text two --no-wait");
-    site.until("leaseward config monitor app | grep -E 'm2 +applied +v?4'").await;
+    site.until("leaseward config monitor app | grep -E 'm2 .* applied +4'").await;
     site.works("touch web.m2.sick");
     site.until("leaseward config rollout app | grep 'health checks failed'").await;
     site.until(is_restored).await;
