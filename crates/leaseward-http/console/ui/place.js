@@ -18,7 +18,7 @@ export function leavePlace() {
 }
 
 /**
- * Scrolls to the remembered place, once after the page has been drawn anew.
+ * Restores the saved scroll position once, after the page has been redrawn.
  * @returns {void}
  */
 export function restorePlace() {
